@@ -25,28 +25,8 @@ pub enum ClientRequest {
     Subscribe(Box<Subscribe>),
     Unsubscribe(u32),
     Count(u32),
-    /// Acknowledges records.
-    Done {
-        sub: u32,
-        offsets: Vec<u64>,
-    },
-    /// Dead-letters a single record.
-    Reject {
-        sub: u32,
-        offset: u64,
-        reason: String,
-    },
-    /// Fails a record, and redelivers it after a delay.
-    Retry {
-        sub: u32,
-        offset: u64,
-        delay_ms: u32,
-    },
-    /// Restarts the ack timeout of a record.
-    Working {
-        sub: u32,
-        offset: u64,
-    },
+    /// A response to records of a durable subscription or group.
+    Respond(u32, Response),
     /// Reports the state of the bridge that holds the subscription.
     Bridge {
         sub: u32,
@@ -54,6 +34,19 @@ pub enum ClientRequest {
     },
     /// Searches the event log. The payload is parsed later, off the data threads.
     Search(Box<[u8]>),
+}
+
+/// A member's response to records that it has received, which it identifies by their offsets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Response {
+    /// Acknowledges records.
+    Done(Vec<u64>),
+    /// Dead-letters a single record.
+    Reject { offset: u64, reason: String },
+    /// Fails a record, and redelivers it after a delay.
+    Retry { offset: u64, delay_ms: u32 },
+    /// Restarts the ack timeout of a record.
+    Working(u64),
 }
 
 impl ClientRequest {
@@ -69,13 +62,7 @@ impl ClientRequest {
     pub fn sub(&self) -> u32 {
         match self {
             Self::Subscribe(subscribe) => subscribe.sub,
-            Self::Unsubscribe(sub)
-            | Self::Count(sub)
-            | Self::Done { sub, .. }
-            | Self::Reject { sub, .. }
-            | Self::Retry { sub, .. }
-            | Self::Bridge { sub, .. }
-            | Self::Working { sub, .. } => *sub,
+            Self::Unsubscribe(sub) | Self::Count(sub) | Self::Respond(sub, _) | Self::Bridge { sub, .. } => *sub,
             Self::Search(_) => control::SEARCH_SUB,
         }
     }
@@ -113,18 +100,16 @@ pub fn read(topic: &[u8], payload: &[u8]) -> Option<Result<ClientRequest, Refuse
         UNSUBSCRIBE => parse(topic, payload).map(|Sub { sub }| ClientRequest::Unsubscribe(sub)),
         COUNT => parse(topic, payload).map(|Sub { sub }| ClientRequest::Count(sub)),
         DONE => done(payload),
-        REJECT => parse(topic, payload).map(|Reject { sub, offset, reason }| ClientRequest::Reject {
-            sub,
-            offset,
-            reason: rejection_text(&reason),
+        REJECT => parse(topic, payload).map(|Reject { sub, offset, reason }| {
+            ClientRequest::Respond(sub, Response::Reject { offset, reason: rejection_text(&reason) })
         }),
         RETRY => retry(payload),
-        WORKING => parse(topic, payload).map(|Working { sub, offset }| ClientRequest::Working { sub, offset }).or_else(
-            |error| {
+        WORKING => parse(topic, payload)
+            .map(|Working { sub, offset }| ClientRequest::Respond(sub, Response::Working(offset)))
+            .or_else(|error| {
                 let request = |WorkingBridge { sub, bridge }| ClientRequest::Bridge { sub, report: bridge };
                 serde_json::from_slice(payload).map(request).map_err(|_| error)
-            },
-        ),
+            }),
         SEARCH => Ok(ClientRequest::Search(payload.into())),
         _ => return None,
     })
@@ -142,7 +127,7 @@ fn done(payload: &[u8]) -> Result<ClientRequest, Refused> {
             "$esc/done: the subscription number must be followed by one or more 8-byte offsets",
         ));
     }
-    Ok(ClientRequest::Done { sub, offsets: offsets.iter().map(|offset| u64::from_be_bytes(*offset)).collect() })
+    Ok(ClientRequest::Respond(sub, Response::Done(offsets.iter().map(|offset| u64::from_be_bytes(*offset)).collect())))
 }
 
 fn retry(payload: &[u8]) -> Result<ClientRequest, Refused> {
@@ -150,7 +135,7 @@ fn retry(payload: &[u8]) -> Result<ClientRequest, Refused> {
     if delay_ms > DELAY_MS_MAX {
         return Err(bad(Some(sub), format!("$esc/retry: delay_ms is {delay_ms}, but may be at most {DELAY_MS_MAX}")));
     }
-    Ok(ClientRequest::Retry { sub, offset, delay_ms })
+    Ok(ClientRequest::Respond(sub, Response::Retry { offset, delay_ms }))
 }
 
 #[derive(Deserialize)]
@@ -210,13 +195,13 @@ mod tests {
     fn a_reason_is_truncated_to_one_line() {
         let reject = |reason: &str| ask(REJECT, &format!(r#"{{"sub":7,"offset":9,"reason":"{reason}"}}"#)).unwrap();
         let reason = "no\u{20}such card".to_owned();
-        assert_eq!(reject(r"no\nsuch card"), ClientRequest::Reject { sub: 7, offset: 9, reason });
-        let ClientRequest::Reject { reason, .. } = reject(&"ä".repeat(300)) else {
+        assert_eq!(reject(r"no\nsuch card"), ClientRequest::Respond(7, Response::Reject { offset: 9, reason }));
+        let ClientRequest::Respond(_, Response::Reject { reason, .. }) = reject(&"ä".repeat(300)) else {
             panic!("expected a reject request")
         };
         assert!(reason.len() <= REASON_BYTES_MAX && reason.len() > REASON_BYTES_MAX - 2);
         assert_eq!(ask(REJECT, r#"{"sub":7,"offset":9}"#).unwrap().sub(), 7);
-        assert_eq!(ask(WORKING, r#"{"sub":7,"offset":9}"#), Ok(ClientRequest::Working { sub: 7, offset: 9 }));
+        assert_eq!(ask(WORKING, r#"{"sub":7,"offset":9}"#), Ok(ClientRequest::Respond(7, Response::Working(9))));
         for bad in [r#"{"sub":7}"#, r#"{"sub":7,"offset":-1}"#, r#"{"sub":7,"offset":1,"reasons":""}"#] {
             assert_eq!(ask(REJECT, bad).unwrap_err().0, Some(7), "{bad}");
         }
@@ -247,7 +232,7 @@ mod tests {
     #[test]
     fn done_has_a_binary_payload() {
         let ask = |payload: &[u8]| read(DONE, payload).unwrap();
-        assert_eq!(ask(&[0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9]), Ok(ClientRequest::Done { sub: 7, offsets: vec![9] }));
+        assert_eq!(ask(&[0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9]), Ok(ClientRequest::Respond(7, Response::Done(vec![9]))));
         for bad in [&[][..], &[0, 0, 0, 7], &[0, 0, 0, 7, 1], &[0; 13]] {
             assert!(ask(bad).is_err(), "{bad:?}");
         }

@@ -89,8 +89,8 @@ impl DeliveryAgent {
     /// Handles a request, or defers it until a filter has been compiled.
     pub(super) fn receive(&mut self, connection: ConnectionKey, at_byte: u64, request: Result<ClientRequest, Refused>) {
         let Some(client) = self.clients.get_mut(&connection) else { return };
-        if let Some(pending) =
-            self.compiler.pending.get_mut(&connection).filter(|_| !request.as_ref().is_ok_and(is_ack))
+        if !matches!(request, Ok(ClientRequest::Respond(..)))
+            && let Some(pending) = self.compiler.pending.get_mut(&connection)
         {
             if pending.later_requests.len() < self.spec.limits.subs_per_connection + EXTRA_REQUESTS_MAX {
                 pending.later_requests.push_back((at_byte, request));
@@ -146,14 +146,4 @@ impl DeliveryAgent {
 /// Returns whether a filter is short and certainly has no regular expression.
 fn is_quick(text: &str) -> bool {
     text.len() <= INLINE_BYTES_MAX && !text.to_ascii_lowercase().contains("matches")
-}
-
-fn is_ack(request: &ClientRequest) -> bool {
-    matches!(
-        request,
-        ClientRequest::Done { .. }
-            | ClientRequest::Reject { .. }
-            | ClientRequest::Retry { .. }
-            | ClientRequest::Working { .. }
-    )
 }

@@ -97,20 +97,8 @@ impl DeliveryAgent {
             Ok(ClientRequest::Subscribe(subscribe)) => self.subscribe(connection, &subscribe, filter),
             Ok(ClientRequest::Unsubscribe(sub)) => self.unsubscribe(connection, sub),
             Ok(ClientRequest::Count(sub)) => self.count(connection, sub),
-            Ok(ClientRequest::Done { sub, offsets }) => {
-                let is_durable = self.durable.done((connection, sub), &offsets, self.now);
-                self.consumer_result(connection, sub, is_durable)
-            }
-            Ok(ClientRequest::Reject { sub, offset, reason }) => {
-                let is_durable = self.durable.reject((connection, sub), offset, reason, self.now);
-                self.consumer_result(connection, sub, is_durable)
-            }
-            Ok(ClientRequest::Retry { sub, offset, delay_ms }) => {
-                let is_durable = self.durable.retry((connection, sub), offset, delay_ms, self.now);
-                self.consumer_result(connection, sub, is_durable)
-            }
-            Ok(ClientRequest::Working { sub, offset }) => {
-                let is_durable = self.durable.working((connection, sub), offset, self.now);
+            Ok(ClientRequest::Respond(sub, response)) => {
+                let is_durable = self.durable.respond((connection, sub), response, self.now);
                 self.consumer_result(connection, sub, is_durable)
             }
             Ok(ClientRequest::Bridge { sub, report }) => {

@@ -5,6 +5,7 @@ use eventstream_core::runtime::clock::{Nanos, unix_now};
 use super::consumer::{Consumer, MS_NS};
 use super::pending::Finished;
 use super::{DurableConsumers, Key, SAVE_AFTER_NS};
+use crate::client_request::Response;
 use crate::routing::StreamTag;
 
 impl DurableConsumers {
@@ -16,45 +17,35 @@ impl DurableConsumers {
         Some((consumer, offset - untagged))
     }
 
-    /// Acknowledges the records at `offsets`. Returns `false` if the subscription is not a member of any consumer.
-    pub fn done(&mut self, key: Key, offsets: &[u64], now: Nanos) -> bool {
-        for alike in offsets.chunk_by(|one, other| StreamTag::split_offset(*one).0 == StreamTag::split_offset(*other).0)
-        {
-            let Some((consumer, base)) = self.part_of(key, alike[0]) else { return false };
-            for offset in alike {
-                consumer.is_dirty |= consumer.pending.done(key, offset.wrapping_sub(base));
+    /// Applies a member's response. Returns `false` if the subscription is not a member of any consumer.
+    pub fn respond(&mut self, key: Key, response: Response, now: Nanos) -> bool {
+        match response {
+            Response::Done(offsets) => {
+                let tag = |offset: &u64| StreamTag::split_offset(*offset).0;
+                for alike in offsets.chunk_by(|one, other| tag(one) == tag(other)) {
+                    let Some((consumer, base)) = self.part_of(key, alike[0]) else { return false };
+                    for offset in alike {
+                        consumer.is_dirty |= consumer.pending.done(key, offset.wrapping_sub(base));
+                    }
+                }
+            }
+            Response::Reject { offset, reason } => {
+                let Some((consumer, base)) = self.part_of(key, offset) else { return false };
+                if consumer.pending.reject(key, offset - base) {
+                    consumer.rejections.insert(offset - base, reason);
+                    consumer.is_dirty = true;
+                }
+            }
+            Response::Retry { offset, delay_ms } => {
+                let Some((consumer, base)) = self.part_of(key, offset) else { return false };
+                let until_ms = unix_now().div_ceil(MS_NS) + u64::from(delay_ms);
+                consumer.is_dirty |= consumer.pending.retry(key, offset - base, until_ms);
+            }
+            Response::Working(offset) => {
+                let Some((consumer, base)) = self.part_of(key, offset) else { return false };
+                consumer.pending.working(key, offset - base, now);
             }
         }
-        self.answered(key, now);
-        self.members.contains_key(&key)
-    }
-
-    /// Rejects a record, so that it is dead-lettered with `reason`. Returns `false` if the subscription is not a member
-    /// of any consumer.
-    pub fn reject(&mut self, key: Key, offset: u64, reason: String, now: Nanos) -> bool {
-        let Some((consumer, base)) = self.part_of(key, offset) else { return false };
-        let offset = offset - base;
-        if consumer.pending.reject(key, offset) {
-            consumer.rejections.insert(offset, reason);
-            consumer.is_dirty = true;
-        }
-        self.answered(key, now);
-        true
-    }
-
-    /// Restarts a record's ack timeout. Returns `false` if the subscription is not a member of any consumer.
-    pub fn working(&mut self, key: Key, offset: u64, now: Nanos) -> bool {
-        let Some((consumer, base)) = self.part_of(key, offset) else { return false };
-        consumer.pending.working(key, offset - base, now);
-        self.answered(key, now);
-        true
-    }
-
-    /// Redelivers a record after `delay_ms`. Returns `false` if the subscription is not a member of any consumer.
-    pub fn retry(&mut self, key: Key, offset: u64, delay_ms: u32, now: Nanos) -> bool {
-        let Some((consumer, base)) = self.part_of(key, offset) else { return false };
-        let until_ms = unix_now().div_ceil(MS_NS) + u64::from(delay_ms);
-        consumer.is_dirty |= consumer.pending.retry(key, offset - base, until_ms);
         self.answered(key, now);
         true
     }

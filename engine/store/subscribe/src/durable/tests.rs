@@ -9,6 +9,7 @@ use eventstream_storage::log::EventLog;
 use tempfile::TempDir;
 
 use super::super::client::Client;
+use super::super::client_request::Response;
 use super::super::link::ConnectionKey;
 use super::super::write_lock::WriteLock;
 use super::*;
@@ -126,9 +127,12 @@ fn reads_stop_at_max_in_flight_and_changes_are_saved() {
     let mut fixture = Fixture::new(5, Vec::new());
     fixture.join(1, DURABLE).unwrap();
     assert_eq!((fixture.on_disk()[0].next, fixture.step(), fixture.step()), (0, 2, 0));
-    assert!(fixture.names.done((1, 1), &[1], fixture.now) && !fixture.names.done((1, 2), &[0], fixture.now));
+    assert!(
+        fixture.names.respond((1, 1), Response::Done(vec![1]), fixture.now)
+            && !fixture.names.respond((1, 2), Response::Done(vec![0]), fixture.now)
+    );
     assert_eq!((fixture.step(), fixture.offset()), (1, 0));
-    assert!(fixture.names.done((1, 1), &[0], fixture.now));
+    assert!(fixture.names.respond((1, 1), Response::Done(vec![0]), fixture.now));
     assert_eq!((fixture.step(), fixture.offset()), (1, 2));
     assert_eq!(fixture.on_disk()[0].next, 0, "the save was not due yet");
     fixture.now = fixture.names.due().unwrap();
@@ -148,7 +152,7 @@ fn a_truncated_position_resumes_at_the_first_valid_offset() {
     assert!(client.waiting_bytes() > 0, "expected a buffered gap notice");
     client.flush();
     assert_eq!(fixture.step(), 1);
-    assert!(fixture.names.done((1, 1), &[1], fixture.now));
+    assert!(fixture.names.respond((1, 1), Response::Done(vec![1]), fixture.now));
     fixture.now = fixture.names.due().unwrap();
     fixture.step();
     assert_eq!(fixture.on_disk(), [saved(3, Vec::new(), fixture.log.epoch())]);
@@ -162,7 +166,7 @@ fn a_consumer_is_not_created_if_it_cannot_be_saved() {
     assert_eq!((fixture.names.list(&fixture.streams), fixture.on_disk()), (Vec::new(), Vec::new()));
     fixture.join(1, DURABLE).unwrap();
     fixture.step();
-    assert!(fixture.names.done((1, 1), &[0], fixture.now));
+    assert!(fixture.names.respond((1, 1), Response::Done(vec![0]), fixture.now));
     // Likewise, a consumer stays if its deletion cannot be saved.
     fixture.names.leave((1, 1), fixture.now);
     fixture.disk.faults().fail_syncs(1);
@@ -247,7 +251,7 @@ fn only_the_leader_serves_names_of_the_replicated_stream() {
         "the consumer is saved before the join returns"
     );
     fixture.step();
-    fixture.names.done((1, 1), &[0], fixture.now);
+    fixture.names.respond((1, 1), Response::Done(vec![0]), fixture.now);
     fixture.now += SAVE_AFTER_NS;
     fixture.step();
 
@@ -309,7 +313,7 @@ fn an_unconfirmed_save_does_not_block_and_is_retried() {
     fixture.names.follow_cluster(&fixture.streams, fixture.now);
     fixture.join(1, DURABLE).unwrap();
     fixture.step();
-    fixture.names.done((1, 1), &[0], fixture.now);
+    fixture.names.respond((1, 1), Response::Done(vec![0]), fixture.now);
     let first = kept.load();
     let seen = [SAVE_AFTER_NS, SAVE_AFTER_NS, SAVE_RETRY_NS, SAVE_AFTER_NS].map(|pause| {
         fixture.now += pause;

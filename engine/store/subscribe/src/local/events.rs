@@ -12,7 +12,8 @@ use serde::Deserialize;
 
 use super::incoming::{Frame, Incoming};
 use super::{Delivered, Item, SUB, SubscribeError};
-use crate::client_request::ClientRequest;
+use crate::Refusal;
+use crate::client_request::{ClientRequest, Response};
 use crate::link::{Message, SubscriptionLink};
 
 /// A blocking iterator over the events of a subscription. It finishes when the engine stops. Dropping it closes the
@@ -168,36 +169,24 @@ impl EventsHandle {
 
     /// Acknowledges an event of a durable subscription or consumer group, so that the engine does not redeliver it.
     pub fn done(&self, event: &Delivered) -> Result<(), SubscribeError> {
-        let offset = offset_of(event)?;
-        self.send_request(ClientRequest::Done { sub: SUB, offsets: vec![offset] });
-        Ok(())
+        self.respond(event, |offset| Response::Done(vec![offset]))
     }
 
     /// Rejects an event that cannot be processed. It becomes a dead letter, which can be replayed.
     pub fn reject(&self, event: &Delivered, reason: &str) -> Result<(), SubscribeError> {
-        let (offset, reason) = (offset_of(event)?, rejection_text(reason));
-        self.send_request(ClientRequest::Reject { sub: SUB, offset, reason });
-        Ok(())
+        self.respond(event, |offset| Response::Reject { offset, reason: rejection_text(reason) })
     }
 
     /// Restarts the ack timeout of a consumer group's event, so that it is not redelivered to another member yet.
     pub fn working(&self, event: &Delivered) -> Result<(), SubscribeError> {
-        let offset = offset_of(event)?;
-        self.send_request(ClientRequest::Working { sub: SUB, offset });
+        self.respond(event, Response::Working)
+    }
+
+    fn respond(&self, event: &Delivered, response: impl FnOnce(u64) -> Response) -> Result<(), SubscribeError> {
+        let message = "the event is not logged: only events of a durable subscription or group can be acknowledged";
+        let position = event.position.ok_or_else(|| Refusal::new("bad_request", message))?;
+        let request = Ok(ClientRequest::Respond(SUB, response(position.offset)));
+        self.0.link.send_surely(Message::Requested { connection: self.0.connection, at_byte: 0, request });
         Ok(())
     }
-
-    fn send_request(&self, request: ClientRequest) {
-        let (connection, at_byte) = (self.0.connection, 0);
-        self.0.link.send_surely(Message::Requested { connection, at_byte, request: Ok(request) });
-    }
-}
-
-fn offset_of(event: &Delivered) -> Result<u64, SubscribeError> {
-    let refused = || SubscribeError::Refused {
-        code: "bad_request".to_owned(),
-        message: "the event is not logged: only events of a durable subscription or group can be acknowledged"
-            .to_owned(),
-    };
-    event.position.map(|position| position.offset).ok_or_else(refused)
 }

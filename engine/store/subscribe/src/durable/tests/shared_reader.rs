@@ -47,7 +47,7 @@ fn a_full_consumer_detaches_and_reattaches() {
     append(&mut fixture.log, "1", 3);
     append(&mut fixture.log, "2", 1);
     assert_eq!((fixture.step(), fixture.step(), fixture.awake()), (3, 0, 0));
-    assert!(fixture.names.done((1, 1), &[0, 1], fixture.now));
+    assert!(fixture.names.respond((1, 1), Response::Done(vec![0, 1]), fixture.now));
     assert_eq!((fixture.step(), fixture.step(), fixture.awake()), (1, 0, 0));
     append(&mut fixture.log, "1", 1);
     assert_eq!((fixture.step(), fixture.offsets()), (1, vec![5, 2, 3, 5, 5, 5]));
