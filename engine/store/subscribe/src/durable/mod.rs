@@ -19,6 +19,7 @@
 //!   seeking        moves a consumer to another position, for an operator
 //!   returning      replays dead letters to their groups
 //!   to_leader      forwards such replays if another node serves the group
+//!   calls          carries requests to the cluster's leader, and dispatches them there
 //!   store          stores positions on disk
 //!   saves          notifies bridges of their saved position
 //!   shared         stores positions in the cluster's log
@@ -33,6 +34,7 @@
 //! - **Invariant**: every record that matches a consumer is acknowledged, in flight, due for delivery, or reported in a
 //!   gap notice. This also holds after a crash.
 
+mod calls;
 mod consumer;
 mod cycle;
 mod delivery;

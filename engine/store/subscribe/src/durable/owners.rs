@@ -32,7 +32,7 @@ pub(super) const KINDS: [NameKind; 2] = [NameKind::Group, NameKind::Durable];
 
 /// A request for the leader to list the owners of the replicated consumers with these keys.
 #[derive(Serialize, Deserialize)]
-struct OwnerQuery {
+pub(super) struct OwnerQuery {
     owners_of: Vec<(NameKind, String)>,
 }
 
@@ -146,15 +146,9 @@ impl DurableConsumers {
         owners.iter().try_for_each(|owner| joining.check_owner(Some(owner)))
     }
 
-    fn replicated_owners(&self, query: OwnerQuery) -> Vec<String> {
+    pub(super) fn replicated_owners(&self, query: OwnerQuery) -> Vec<String> {
         let ids = query.owners_of.into_iter().filter_map(|(kind, name)| self.ids.get(&(kind, true, name.into())));
         ids.filter_map(|id| self.consumers[id].owner.clone()).collect()
-    }
-
-    /// Handles another node's request. Returns `None` if it is not an [`OwnerQuery`].
-    pub(super) fn serve_owner_query(&self, request: &[u8]) -> Option<Result<Vec<u8>, String>> {
-        let query = serde_json::from_slice(request).ok().filter(|_| self.is_leader())?;
-        Some(serde_json::to_vec(&self.replicated_owners(query)).map_err(|error| error.to_string()))
     }
 
     /// Keeps the name of a bridge in the engine's file for the engine's gateway, while it has no owner. Any other gateway

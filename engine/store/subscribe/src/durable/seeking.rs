@@ -28,7 +28,7 @@ pub enum Destination {
 
 /// A request for the leader to move a name's position in the replicated stream.
 #[derive(Serialize, Deserialize)]
-struct Seek {
+pub(super) struct Seek {
     kind: Option<NameKind>,
     name: String,
     to: Destination,
@@ -71,19 +71,13 @@ impl DurableConsumers {
         Ok(self.consumers[&id].kind)
     }
 
-    /// Handles another node's request. Returns `None` if it is not about a move.
-    pub(super) fn serve_seek(
+    /// Returns the new position, or `None` if the leader has none with that name.
+    pub(super) fn seek_replicated(
         &mut self,
-        request: &[u8],
+        request: &Seek,
         streams: &Streams,
         now: Nanos,
-    ) -> Option<Result<Vec<u8>, String>> {
-        let request = serde_json::from_slice(request).ok().filter(|_| self.is_leader())?;
-        Some(self.seek_replicated(&request, streams, now).map(|moved| serde_json::to_vec(&moved).unwrap_or_default()))
-    }
-
-    /// Returns the new position, or `None` if the leader has none with that name.
-    fn seek_replicated(&mut self, request: &Seek, streams: &Streams, now: Nanos) -> Result<Option<Saved>, String> {
+    ) -> Result<Option<Saved>, String> {
         let Seek { kind, name, to, moved_ns } = request;
         let leased = streams.replicated_name().map(|stream| super::following::leased_name(name, stream));
         let found = self.find(*kind, name, &[true])?;

@@ -7,13 +7,12 @@
 //! - **Invariant**: a dead letter is removed from its queue only after a majority of nodes has stored the record as
 //!   unacknowledged.
 
-use std::sync::mpsc::{Receiver, TryRecvError};
-
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_storage::{Receipt, Returned, ReturnedLetter};
 use serde::{Deserialize, Serialize};
 
 use super::DurableConsumers;
+use super::calls::PolledCall;
 use super::returning::kinds;
 use crate::reading::Streams;
 
@@ -28,7 +27,7 @@ const REQUEST_LETTERS_MAX: usize = 4_096;
 /// A request for the leader to redeliver a record to a group. It has no offset if the record is gone. A node of 0.5.0
 /// lists all identical records, of which one is redelivered.
 #[derive(Serialize, Deserialize)]
-struct Reopen {
+pub(super) struct Reopen {
     group: String,
     #[serde(default)]
     is_durable: bool,
@@ -40,15 +39,10 @@ struct Reopen {
 pub(super) struct ToLeader {
     /// The receipt and request of each dead letter, oldest first.
     waiting: Vec<(Receipt, Reopen)>,
-    call: Option<Call>,
+    /// The request for this many of the oldest ones.
+    call: PolledCall<usize>,
     retry_at: Nanos,
     deadline: Nanos,
-}
-
-/// An outstanding request for the first `count` waiting dead letters.
-struct Call {
-    count: usize,
-    response: Receiver<Result<Vec<u8>, String>>,
 }
 
 impl ToLeader {
@@ -61,30 +55,19 @@ impl ToLeader {
             Reopen { group: letter.group.clone(), is_durable: !letter.is_of_group, offsets: Vec::from_iter(offset) },
         ));
     }
-
-    /// Returns the number of dead letters in the next request, and its payload.
-    fn request(&self) -> (usize, Vec<u8>) {
-        let batch = Vec::from_iter(self.waiting.iter().map(|(_, reopen)| reopen).take(REQUEST_LETTERS_MAX));
-        (batch.len(), serde_json::to_vec(&batch).unwrap_or_default())
-    }
 }
 
 impl DurableConsumers {
     /// Sends waiting dead letters to the leader, and handles its response.
     pub(super) fn return_to_leader(&mut self, now: Nanos) {
         let (Some(cluster), Some(letters), state) = (&self.cluster, &self.letters, &mut self.to_leader) else { return };
-        let Some(Call { count, response }) = &state.call else {
-            if !state.waiting.is_empty() && now >= state.retry_at {
-                let (count, request) = state.request();
-                state.call = Some(Call { count, response: cluster.positions.call_leader(request) });
+        let Some((count, response)) = state.call.poll() else {
+            if !state.call.is_pending() && !state.waiting.is_empty() && now >= state.retry_at {
+                let batch = Vec::from_iter(state.waiting.iter().map(|(_, reopen)| reopen).take(REQUEST_LETTERS_MAX));
+                state.call.start(cluster, &batch, batch.len());
             }
             return;
         };
-        let (count, response) = match response.try_recv() {
-            Err(TryRecvError::Empty) => return,
-            response => (*count, response.unwrap_or_else(|_| Err("there is no leader".to_owned()))),
-        };
-        state.call = None;
         let decode = |bytes: Vec<u8>| {
             let outcomes = serde_json::from_slice::<Vec<bool>>(&bytes).ok().filter(|outcomes| outcomes.len() == count);
             outcomes.ok_or_else(|| "the leader's response is malformed".to_owned())
@@ -111,27 +94,16 @@ impl DurableConsumers {
         }
     }
 
-    /// Handles the next request from another node's delivery agent.
-    pub(super) fn serve_other_nodes(&mut self, streams: &Streams, now: Nanos) {
-        if let Some((request, respond)) = self.cluster.as_ref().and_then(|cluster| cluster.positions.take_call()) {
-            let response = self.serve_adoptions(&request, streams, now).or_else(|| self.serve_take_back(&request));
-            let response = response
-                .or_else(|| self.serve_leases(&request, now))
-                .or_else(|| self.serve_owner_query(&request))
-                .or_else(|| self.serve_seek(&request, streams, now));
-            respond(response.unwrap_or_else(|| self.reopen_all(&request, streams, now)));
-        }
-    }
-
-    fn reopen_all(&mut self, request: &[u8], streams: &Streams, now: Nanos) -> Result<Vec<u8>, String> {
-        if !self.is_leader() {
-            return Err("the node is not the leader".to_owned());
-        }
-        let request: Vec<Reopen> = serde_json::from_slice(request).map_err(|error| error.to_string())?;
-        let outcomes: Vec<bool> = request.iter().map(|reopen| self.reopen_shared(reopen, streams, now)).collect();
+    pub(super) fn reopen_all(
+        &mut self,
+        request: Vec<Reopen>,
+        streams: &Streams,
+        now: Nanos,
+    ) -> Result<Vec<bool>, String> {
+        let outcomes = request.iter().map(|reopen| self.reopen_shared(reopen, streams, now)).collect();
         self.shared_readers.note_positions(&mut self.consumers);
         self.save_shared().map_err(|error| error.to_string())?;
-        serde_json::to_vec(&outcomes).map_err(|error| error.to_string())
+        Ok(outcomes)
     }
 
     /// Queues a record for redelivery to a replicated group. Returns whether the group will receive it. The record may

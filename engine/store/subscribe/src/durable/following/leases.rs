@@ -11,12 +11,12 @@
 mod holder;
 
 use std::collections::HashMap;
-use std::sync::mpsc::{Receiver, TryRecvError};
 
 use eventstream_core::runtime::clock::Nanos;
 use serde::{Deserialize, Serialize};
 
 use self::holder::Lease;
+use super::super::calls::PolledCall;
 use super::super::consumer::{Consumer, restored, saved};
 use super::super::joining::Joining;
 use super::super::{DurableConsumers, NOT_LEADER, NameKind, SAVE_AFTER_NS, Saved, packed};
@@ -37,7 +37,7 @@ const CLAIMS_MAX: usize = 64;
 const MESSAGE_UNDONE_MAX: usize = 100_000;
 
 #[derive(Serialize, Deserialize)]
-struct Request {
+pub(in super::super) struct Request {
     node: u64,
     claims: Vec<Claim>,
 }
@@ -63,7 +63,7 @@ struct Claim {
 }
 
 #[derive(Serialize, Deserialize)]
-enum Answer {
+pub(in super::super) enum Answer {
     Granted(#[serde(with = "packed")] Saved),
     Released,
     /// Another node has, or may have, the lease.
@@ -78,13 +78,11 @@ fn fit(position: &mut Saved, room: &mut usize) {
     *room -= position.undone.len();
 }
 
-/// The followers of a request, its time, and the channel for its response.
-type Call = (Vec<u32>, Nanos, Receiver<Result<Vec<u8>, String>>);
-
 pub(super) struct Leases {
     /// Identifies this run to the leader.
     node: u64,
-    call: Option<Call>,
+    /// The request for these followers, and its time.
+    call: PolledCall<(Vec<u32>, Nanos)>,
     /// The follower from which the next request starts.
     turn: u32,
     /// On the leader, the lease of each position.
@@ -114,7 +112,7 @@ impl Leases {
 impl Default for Leases {
     fn default() -> Self {
         let node = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0u8);
-        Self { node, call: None, turn: 0, holders: HashMap::new(), ran_at: None, resumed_at: None }
+        Self { node, call: PolledCall::default(), turn: 0, holders: HashMap::new(), ran_at: None, resumed_at: None }
     }
 }
 
@@ -249,17 +247,16 @@ impl DurableConsumers {
     /// Requests, renews and releases this node's leases.
     pub(super) fn exchange_claims(&mut self, streams: &Streams, now: Nanos) {
         self.following.leases.note_time(now);
-        if let Some((ids, asked_at, response)) = self.following.leases.call.take() {
-            match response.try_recv() {
-                Err(TryRecvError::Empty) => return self.following.leases.call = Some((ids, asked_at, response)),
-                Ok(Ok(bytes)) => {
-                    self.apply_answers(&ids, serde_json::from_slice(&bytes).unwrap_or_default(), asked_at, streams, now)
-                }
-                // The next holder would repeat whatever this node delivers without reporting it.
-                Ok(Err(_)) | Err(TryRecvError::Disconnected) => ids
-                    .iter()
-                    .for_each(|id| _ = self.following.followers.entry(*id).and_modify(|it| it.leased_until = 0)),
+        match self.following.leases.call.poll() {
+            Some(((ids, asked_at), Ok(bytes))) => {
+                self.apply_answers(&ids, serde_json::from_slice(&bytes).unwrap_or_default(), asked_at, streams, now)
             }
+            // The next holder would repeat whatever this node delivers without reporting it.
+            Some(((ids, _), Err(_))) => {
+                ids.iter().for_each(|id| _ = self.following.followers.entry(*id).and_modify(|it| it.leased_until = 0))
+            }
+            None if self.following.leases.call.is_pending() => return,
+            None => {}
         }
         let (followers, turn) = (&self.following.followers, self.following.leases.turn);
         let all =
@@ -270,8 +267,7 @@ impl DurableConsumers {
         self.following.leases.turn = last + 1;
         let request = self.following.leases.request(claims);
         if !self.is_leader() {
-            let response = cluster.positions.call_leader(serde_json::to_vec(&request).unwrap_or_default());
-            self.following.leases.call = Some((ids, now, response));
+            self.following.leases.call.start(cluster, &request, (ids, now));
         } else if let Ok(answers) = self.answer_claims(request, now) {
             self.apply_answers(&ids, answers, now, streams, now);
         }
@@ -337,13 +333,8 @@ impl DurableConsumers {
         self.has_more = true;
     }
 
-    /// Handles another node's request. Returns `None` if it is not about leases.
-    pub(in super::super) fn serve_leases(&mut self, request: &[u8], now: Nanos) -> Option<Result<Vec<u8>, String>> {
-        let request = serde_json::from_slice(request).ok().filter(|_| self.is_leader())?;
-        Some(self.answer_claims(request, now).map(|answers| serde_json::to_vec(&answers).unwrap_or_default()))
-    }
-
-    fn answer_claims(&mut self, Request { node, claims }: Request, now: Nanos) -> Result<Vec<Answer>, String> {
+    pub(in super::super) fn answer_claims(&mut self, request: Request, now: Nanos) -> Result<Vec<Answer>, String> {
+        let Request { node, claims } = request;
         if self.following.leases.note_time(now) {
             return Err("the leader has just resumed after a pause".to_owned());
         }

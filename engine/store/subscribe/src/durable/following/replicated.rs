@@ -7,11 +7,11 @@
 //! - **Invariant**: members are sent to the leader only after a majority has stored the consumer.
 
 use std::collections::HashMap;
-use std::sync::mpsc::{Receiver, TryRecvError};
 
 use eventstream_core::runtime::clock::Nanos;
 use serde::{Deserialize, Serialize};
 
+use super::super::calls::{CallResult, PolledCall};
 use super::super::consumer::{Consumer, restored, saved};
 use super::super::{DurableConsumers, Key, NOT_LEADER, Saved};
 use super::Follower;
@@ -31,7 +31,7 @@ const REDIRECT_NS: Nanos = 4_000_000_000;
 const WARN_AFTER_NS: Nanos = 10_000_000_000;
 
 #[derive(Serialize, Deserialize)]
-struct Adoption {
+pub(in super::super) struct Adoption {
     consumer: Saved,
     payload_filter: Option<String>,
     owner: Option<String>,
@@ -49,14 +49,10 @@ struct RemoteBacklog {
     refused_at: Option<Nanos>,
 }
 
-struct Call {
-    ids: Vec<u32>,
-    response: Receiver<Result<Vec<u8>, String>>,
-}
-
 #[derive(Default)]
 pub(super) struct Handoffs {
-    call: Option<Call>,
+    /// The request for the adoption of these followers.
+    call: PolledCall<Vec<u32>>,
     next_request: Nanos,
     warn_at: Option<Nanos>,
     backlogs: HashMap<u32, RemoteBacklog>,
@@ -111,14 +107,10 @@ impl DurableConsumers {
     }
 
     fn request_adoptions(&mut self, streams: &Streams, now: Nanos) {
-        if let Some(call) = self.following.handoffs.call.take() {
-            match call.response.try_recv() {
-                Err(TryRecvError::Empty) => {
-                    self.following.handoffs.call = Some(call);
-                    return;
-                }
-                response => self.confirm(&call.ids, response.unwrap_or(Err("there is no leader".to_owned())), now),
-            }
+        if let Some((ids, response)) = self.following.handoffs.call.poll() {
+            self.confirm(&ids, response, now);
+        } else if self.following.handoffs.call.is_pending() {
+            return;
         }
         let adoption = |(id, follower): (&u32, &Follower)| {
             let (first, is_handed_over) =
@@ -141,12 +133,11 @@ impl DurableConsumers {
             let response = self.adopt_all(adoptions, streams, now);
             self.confirm(&ids, response, now);
         } else {
-            let response = cluster.positions.call_leader(serde_json::to_vec(&adoptions).unwrap_or_default());
-            self.following.handoffs.call = Some(Call { ids, response });
+            self.following.handoffs.call.start(cluster, &adoptions, ids);
         }
     }
 
-    fn confirm(&mut self, ids: &[u32], response: Result<Vec<u8>, String>, now: Nanos) {
+    fn confirm(&mut self, ids: &[u32], response: CallResult, now: Nanos) {
         let warn_at = &mut self.following.handoffs.warn_at;
         if let Err(error) = response {
             if now >= *warn_at.get_or_insert(now + WARN_AFTER_NS) {
@@ -164,18 +155,12 @@ impl DurableConsumers {
         }
     }
 
-    /// Handles another node's request. Returns `None` if it is not about adoptions.
-    pub(in super::super) fn serve_adoptions(
+    pub(in super::super) fn adopt_all(
         &mut self,
-        request: &[u8],
+        adoptions: Vec<Adoption>,
         streams: &Streams,
         now: Nanos,
-    ) -> Option<Result<Vec<u8>, String>> {
-        let adoptions = serde_json::from_slice(request).ok().filter(|_| self.is_leader())?;
-        Some(self.adopt_all(adoptions, streams, now))
-    }
-
-    fn adopt_all(&mut self, adoptions: Vec<Adoption>, streams: &Streams, now: Nanos) -> Result<Vec<u8>, String> {
+    ) -> CallResult {
         let has_new = adoptions.iter().any(|adoption| !adoption.is_confirmed);
         adoptions.into_iter().for_each(|adoption| self.adopt(adoption, streams, now));
         if has_new {

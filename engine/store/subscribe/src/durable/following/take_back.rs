@@ -4,11 +4,8 @@
 //!   refusal would send the member to another node, which has other local events.
 //! - **Invariant**: the leader deletes the consumer only after the node has saved it.
 
-use std::time::Duration;
-
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_storage::TopicFilter;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::super::consumer::{Consumer, restored, saved};
@@ -18,11 +15,9 @@ use crate::frames::Refusal;
 use crate::reading::Streams;
 use crate::routing::Selection;
 
-const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// A request for the leader to describe or delete a replicated consumer that has no members.
 #[derive(Serialize, Deserialize)]
-struct TakeBack {
+pub(in super::super) struct TakeBack {
     kind: NameKind,
     name: String,
     deletes: bool,
@@ -30,12 +25,12 @@ struct TakeBack {
 
 /// A request for the leader to report whether a name is unused.
 #[derive(Serialize, Deserialize)]
-struct NameQuery {
+pub(in super::super) struct NameQuery {
     is_unused: (NameKind, String),
 }
 
 #[derive(Serialize, Deserialize)]
-struct ReplicatedConsumer {
+pub(in super::super) struct ReplicatedConsumer {
     consumer: Saved,
     payload_filter: Option<String>,
     owner: Option<String>,
@@ -132,10 +127,7 @@ impl DurableConsumers {
     }
 
     fn request_take_back(&mut self, request: &TakeBack) -> Result<Option<ReplicatedConsumer>, String> {
-        if self.is_leader() {
-            return self.run_take_back(request);
-        }
-        self.call_leader(request)
+        if self.is_leader() { self.run_take_back(request) } else { self.call_leader(request) }
     }
 
     /// Returns whether the leader, which is another node, has no consumer with the requested name, if it responds.
@@ -143,27 +135,11 @@ impl DurableConsumers {
         self.call_leader(&NameQuery { is_unused: (joining.kind(), joining.options.name.clone()) }).ok()
     }
 
-    pub(in super::super) fn call_leader<T: DeserializeOwned + Default>(
-        &self,
-        request: &impl Serialize,
-    ) -> Result<T, String> {
-        let Some(cluster) = &self.cluster else { return Ok(T::default()) };
-        let call = cluster.positions.call_leader(serde_json::to_vec(request).unwrap_or_default());
-        let response = call.recv_timeout(LEADER_TIMEOUT).map_err(|_| "no leader responds".to_owned())??;
-        serde_json::from_slice(&response).map_err(|error| error.to_string())
+    pub(in super::super) fn is_unused(&self, NameQuery { is_unused: (kind, name) }: NameQuery) -> bool {
+        self.is_leader() && !self.ids.contains_key(&(kind, true, name.into()))
     }
 
-    /// Handles another node's request. Returns `None` if it is neither a [`NameQuery`] nor a [`TakeBack`].
-    pub(in super::super) fn serve_take_back(&mut self, request: &[u8]) -> Option<Result<Vec<u8>, String>> {
-        if let Ok(NameQuery { is_unused: (kind, name) }) = serde_json::from_slice(request) {
-            let is_unused = self.is_leader() && !self.ids.contains_key(&(kind, true, name.into()));
-            return Some(Ok(is_unused.to_string().into_bytes()));
-        }
-        let request: TakeBack = serde_json::from_slice(request).ok().filter(|_| self.is_leader())?;
-        Some(self.run_take_back(&request).map(|found| serde_json::to_vec(&found).unwrap_or_default()))
-    }
-
-    fn run_take_back(&mut self, request: &TakeBack) -> Result<Option<ReplicatedConsumer>, String> {
+    pub(in super::super) fn run_take_back(&mut self, request: &TakeBack) -> Result<Option<ReplicatedConsumer>, String> {
         let id = self.ids.get(&(request.kind, true, request.name.as_str().into())).copied();
         let Some(id) = id.filter(|id| self.member_keys(*id).is_empty()) else { return Ok(None) };
         if request.deletes {
