@@ -77,16 +77,7 @@ pub(super) fn is_selected(record: &RecordView<'_>, moved: Option<&MovedTopics>) 
 
 impl Streams {
     pub fn new(views: impl IntoIterator<Item = Arc<View>>) -> Self {
-        let stream = |view: Arc<View>| Stream {
-            end_at_startup: view.end_offset(),
-            view,
-            tail: None,
-            sent_offset: 0,
-            topics: Vec::new(),
-            is_former: false,
-            is_replicated: false,
-        };
-        Self(views.into_iter().map(stream).collect(), OnceLock::new())
+        Self(views.into_iter().map(Stream::new).collect(), OnceLock::new())
     }
 
     /// Sets the topic filters of each stream, in stream order.
@@ -97,19 +88,14 @@ impl Streams {
 
     /// Adds the streams that are no longer configured.
     pub fn with_former(mut self, views: impl IntoIterator<Item = Arc<View>>) -> Self {
-        self.0.extend(Self::new(views).0.into_iter().map(|stream| Stream { is_former: true, ..stream }));
+        self.0.extend(views.into_iter().map(|view| Stream { is_former: true, ..Stream::new(view) }));
         self
     }
 
     /// Adds the replicated stream as the first stream, because its topics take precedence over those of other streams.
     pub fn with_replicated(mut self, replicated: Option<(Arc<View>, Vec<TopicFilter>)>) -> Self {
         if let Some((view, topics)) = replicated {
-            let stream = Self::new([view]).0.into_iter().map(|stream| Stream {
-                is_replicated: true,
-                topics: topics.clone(),
-                ..stream
-            });
-            self.0.splice(0..0, stream);
+            self.0.insert(0, Stream { is_replicated: true, topics, ..Stream::new(view) });
         }
         self
     }
@@ -124,8 +110,8 @@ impl Streams {
         self.0.iter().map(stream).collect()
     }
 
-    pub fn is_replicated(&self, index: usize) -> bool {
-        self.0.get(index).is_some_and(|stream| stream.is_replicated)
+    pub fn is_replicated(&self, name: &str) -> bool {
+        self.replicated_name() == Some(name)
     }
 
     /// Returns the view of the cluster's stream, if the topic is replicated.
@@ -180,14 +166,8 @@ impl Streams {
         self.0.get(index).map(|stream| &stream.view)
     }
 
-    /// Returns the position of the last record in a stream that matches `filter` and `classes`.
-    pub(crate) fn last_that_matches(
-        &self,
-        index: usize,
-        filter: &TopicFilter,
-        classes: [bool; 3],
-    ) -> Result<Option<Position>, StorageError> {
-        self.0.get(index).map_or(Ok(None), |stream| stream.last_that_matches(filter, classes))
+    pub fn views(&self) -> impl Iterator<Item = &Arc<View>> {
+        self.0.iter().map(|stream| &stream.view)
     }
 
     /// Opens a tail reader at the end of each stream that does not have one.
@@ -266,6 +246,19 @@ impl Streams {
 }
 
 impl Stream {
+    fn new(view: Arc<View>) -> Self {
+        let end_at_startup = view.end_offset();
+        Self {
+            view,
+            tail: None,
+            sent_offset: 0,
+            end_at_startup,
+            topics: Vec::new(),
+            is_former: false,
+            is_replicated: false,
+        }
+    }
+
     /// Returns the offset before which a cursor may read.
     fn limit(&self, barrier: Option<&BTreeMap<String, u64>>) -> u64 {
         let end = self.tail.as_ref().map_or_else(|| self.view.end_offset(), Reader::offset);
@@ -277,32 +270,37 @@ impl Stream {
             self.sent_offset = reader.offset();
         }
     }
+}
 
-    /// Searches the segments from newest to oldest, scanning each from its start.
-    fn last_that_matches(&self, filter: &TopicFilter, classes: [bool; 3]) -> Result<Option<Position>, StorageError> {
-        let mut until = self.view.end_offset();
-        for segment in self.view.segments().iter().rev() {
-            let base = segment.base_offset();
-            let position = Position { epoch: segment.header.epoch, offset: base };
-            let Ok(mut reader) = self.view.reader(Start::At(position), Some(filter.clone())) else { continue };
-            let mut last = None;
-            while reader.offset() < until {
-                match reader.read()? {
-                    Some(Item::Record(record)) if record.offset >= until => break,
-                    Some(Item::Record(record)) if classes[record.class as usize] => {
-                        last = Some(Position { epoch: record.epoch, offset: record.offset });
-                    }
-                    Some(_) => {}
-                    None => break,
+/// Returns the position of the last record that matches `filter` and `classes`. Searches the segments from newest to
+/// oldest, scanning each from its start.
+pub(crate) fn last_match(
+    view: &Arc<View>,
+    filter: &TopicFilter,
+    classes: [bool; 3],
+) -> Result<Option<Position>, StorageError> {
+    let mut until = view.end_offset();
+    for segment in view.segments().iter().rev() {
+        let base = segment.base_offset();
+        let position = Position { epoch: segment.header.epoch, offset: base };
+        let Ok(mut reader) = view.reader(Start::At(position), Some(filter.clone())) else { continue };
+        let mut last = None;
+        while reader.offset() < until {
+            match reader.read()? {
+                Some(Item::Record(record)) if record.offset >= until => break,
+                Some(Item::Record(record)) if classes[record.class as usize] => {
+                    last = Some(Position { epoch: record.epoch, offset: record.offset });
                 }
+                Some(_) => {}
+                None => break,
             }
-            if last.is_some() {
-                return Ok(last);
-            }
-            until = base;
         }
-        Ok(None)
+        if last.is_some() {
+            return Ok(last);
+        }
+        until = base;
     }
+    Ok(None)
 }
 
 /// The read position of a subscription that does not follow the shared tail.

@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use eventstream_storage::log::{Position, Start, Truncated};
 use serde::Serialize;
 
-use super::durable::{DurableConsumers, NOT_LEADER, truncated, unreadable};
+use super::durable::{DurableConsumers, NOT_LEADER, no_such_stream, truncated, unreadable};
 use super::fan_out::Kind;
 use super::frames::Refusal;
-use super::reading::{Cursor, Streams};
+use super::reading::{Cursor, Streams, last_match};
 use super::request::{StartFrom, Subscribe};
 use super::routing::StreamTag;
 
@@ -42,9 +42,9 @@ pub(crate) fn open_cursor(
     streams: &Streams,
     asked: &Subscribe,
     kind: &Kind,
-    resume: Option<&ResumePositions>,
     consumers: &DurableConsumers,
 ) -> Result<(Cursor, Vec<StreamStart>), Refusal> {
+    let resume = asked.resume.as_ref();
     // Only the leader is known to have all committed events.
     let is_leader = consumers.is_leader();
     let (followed, moved) = consumers.followed_stream(asked).unzip();
@@ -53,16 +53,13 @@ pub(crate) fn open_cursor(
         let mut local = resume.into_iter().flatten().filter(|(known, _)| streams.replicated_name() != Some(known));
         only_stream(asked).is_none() && local.any(|(known, (_, offset))| consumers.is_added_since(name, known, *offset))
     };
-    let only = followed.or(only_stream(asked)).map(|name| {
-        streams
-            .find(name)
-            .ok_or_else(|| Refusal::new("no_such_stream", format!("the event log has no stream `{name}`")))
-    });
-    let only = only.transpose()?;
+    let only = followed.or(only_stream(asked));
+    let only = only.map(|name| streams.find(name).ok_or_else(|| no_such_stream(name))).transpose()?;
     let main_stream = streams.main_stream(&asked.filter);
     let (mut readers, mut starts) = (Vec::new(), Vec::new());
-    for (index, view) in (0..).map_while(|index| Some((index, streams.view(index)?))) {
-        let (name, replicated) = (view.stream.clone(), streams.is_replicated(index));
+    for (index, view) in streams.views().enumerate() {
+        let name = view.stream.clone();
+        let replicated = streams.is_replicated(&name);
         if only.is_some_and(|only| only != index) {
             readers.push(None);
             starts.push(StreamStart { name, replicated, position: None, truncated: false });
@@ -78,8 +75,7 @@ pub(crate) fn open_cursor(
             (None, StartFrom::Live) => Start::At(view.end()),
             (None, StartFrom::Latest) => {
                 let end = view.end();
-                let last = streams.last_that_matches(index, &asked.filter, kind.classes);
-                Start::At(last.map_err(|error| unreadable(&error))?.unwrap_or(end))
+                Start::At(last_match(view, &asked.filter, kind.classes).map_err(unreadable)?.unwrap_or(end))
             }
         };
         let mut was_truncated = false;
@@ -111,8 +107,7 @@ pub(crate) fn open_cursor(
 
 /// Returns whether all topics of a subscription are in the replicated stream, so that any node can serve it.
 pub fn is_replicated(streams: &Streams, asked: &Subscribe) -> bool {
-    let name = only_stream(asked).unwrap_or_else(|| streams.main_stream(&asked.filter));
-    streams.find(name).is_some_and(|index| streams.is_replicated(index))
+    streams.is_replicated(only_stream(asked).unwrap_or_else(|| streams.main_stream(&asked.filter)))
 }
 
 /// Returns the stream that a subscription is restricted to, if any.

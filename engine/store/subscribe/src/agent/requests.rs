@@ -188,7 +188,7 @@ impl DeliveryAgent {
         let follows = has_log && wants_logged(classes);
         let (payload_filter, tags_streams) = (asked.payload_filter.clone(), asked.resume.is_some());
         let kind = Kind { sub, filter: asked.filter.clone(), payload_filter, classes, tags_streams };
-        let open = || resume::open_cursor(&self.spec.streams, asked, &kind, asked.resume.as_ref(), &self.durable);
+        let open = || resume::open_cursor(&self.spec.streams, asked, &kind, &self.durable);
         let has_cursor = !is_live || (follows && filter.is_some());
         let (mut cursor, starts) = has_cursor.then(open).transpose()?.unzip();
         if let Some(stream) = resume::only_stream(asked)

@@ -16,7 +16,7 @@ use super::{Listed, truncated, unreadable};
 use crate::filter::MeteredFilter;
 use crate::frames::Refusal;
 use crate::reader_budget::Lease;
-use crate::reading::Streams;
+use crate::reading::{Streams, last_match};
 use crate::request::{StartFrom, Subscribe};
 use crate::routing::{MovedTopics, StreamTag};
 
@@ -108,14 +108,13 @@ impl Consumer {
 }
 
 /// Returns the offset at which a new consumer starts.
-pub(super) fn start(asked: &Subscribe, classes: [bool; 3], streams: &Streams, index: usize) -> Result<u64, Refusal> {
-    let Some(view) = streams.view(index) else { return Ok(0) };
+pub(super) fn start(asked: &Subscribe, classes: [bool; 3], view: &Arc<View>) -> Result<u64, Refusal> {
     match &asked.from {
         StartFrom::Live => offset_at(view, Destination::End),
         StartFrom::Earliest => offset_at(view, Destination::Earliest),
         StartFrom::Time(time_ns) => offset_at(view, Destination::TimeNs(*time_ns)),
         StartFrom::Latest => {
-            let last = streams.last_that_matches(index, &asked.filter, classes).map_err(|error| unreadable(&error))?;
+            let last = last_match(view, &asked.filter, classes).map_err(unreadable)?;
             Ok(last.map_or_else(|| view.end_offset(), |position| position.offset))
         }
         StartFrom::At { position, .. } => Ok(view.reader(Start::At(*position), None).map_err(truncated)?.offset()),
@@ -128,7 +127,7 @@ pub(super) fn offset_at(view: &Arc<View>, destination: Destination) -> Result<u6
         Destination::End => Ok(view.end_offset()),
         Destination::TimeNs(time_ns) => {
             let mut reader = view.reader(Start::Time(time_ns), None).map_err(truncated)?;
-            let first = reader.read_before(view.end_offset()).map_err(|error| unreadable(&error))?;
+            let first = reader.read_before(view.end_offset()).map_err(unreadable)?;
             Ok(match first {
                 Some(Item::Record(record)) => record.offset,
                 Some(Item::Gap(gap)) => gap.from,
@@ -141,7 +140,6 @@ pub(super) fn offset_at(view: &Arc<View>, destination: Destination) -> Result<u6
 /// Creates a new consumer that starts at offset `next`.
 pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64) -> Consumer {
     let Joining { asked, options, classes, streams, user, .. } = joining;
-    let is_shared = streams.find(&view.stream).is_some_and(|index| streams.is_replicated(index));
     Consumer {
         kind,
         name: options.name.as_str().into(),
@@ -152,7 +150,7 @@ pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64
         classes: *classes,
         stream: view.stream.clone(),
         by_topic: options.by_topic,
-        is_shared,
+        is_shared: streams.is_replicated(&view.stream),
         epoch: view.last_epoch(),
         pending: PendingDeliveries::new(options.by_topic, next, []),
         reader: None,
@@ -179,7 +177,7 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
     let Ok(filter) = TopicFilter::parse(&saved.filter) else { return Err(saved.name) };
     let Saved { kind, name, payload_filter, classes, stream, by_topic, mut epoch, mut next, mut undone, .. } = saved;
     let mut cut = None;
-    if let Some(view) = streams.find(&stream).and_then(|index| streams.view(index)) {
+    if let Some(view) = streams.named(&stream) {
         if let Err(Truncated { first_valid }) = view.reader(Start::At(Position { epoch, offset: next }), None) {
             cut = Some((epoch, Gap { from: first_valid.offset, until: next.max(first_valid.offset) }));
             next = first_valid.offset;
@@ -189,7 +187,6 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
     }
     let mut pending = PendingDeliveries::new(by_topic, next, undone);
     pending.restore(&saved.delayed, &saved.suspects);
-    let (reader, again, line) = (None, None, Vec::new());
     Ok(Consumer {
         kind,
         name: name.into(),
@@ -203,15 +200,15 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
         is_shared: false,
         epoch,
         pending,
-        reader,
+        reader: None,
         shared_reader: None,
         is_awake: false,
         alarm: None,
-        again,
+        again: None,
         lease: Lease::default(),
         cut,
         rejections: HashMap::new(),
-        line,
+        line: Vec::new(),
         moved: None,
         created_at: None,
         created_ns: 0,
@@ -256,7 +253,6 @@ fn saved_with(consumer: &Consumer, undone: Vec<(u64, u8)>) -> Saved {
 /// Describes a consumer for operators. `next` is the offset that it reads next.
 pub(super) fn listed(consumer: &Consumer, next: u64, streams: &Streams) -> Listed {
     let offset = Some(consumer.pending.position()).filter(|open| *open < consumer.pending.next()).unwrap_or(next);
-    let view = streams.find(&consumer.stream).and_then(|index| streams.view(index));
     let classes = eventstream_core::frame::Class::ALL.into_iter().filter(|class| consumer.classes[*class as usize]);
     Listed {
         kind: consumer.kind,
@@ -268,7 +264,7 @@ pub(super) fn listed(consumer: &Consumer, next: u64, streams: &Streams) -> Liste
         stream: consumer.stream.clone(),
         by_topic: consumer.by_topic,
         position: Position { epoch: consumer.epoch, offset },
-        lag: view.map(|view| view.end_offset().saturating_sub(offset)),
+        lag: streams.named(&consumer.stream).map(|view| view.end_offset().saturating_sub(offset)),
         members: consumer.pending.members().len(),
         in_flight: consumer.pending.in_flight(),
         delayed: consumer.pending.delays().len() as u64,

@@ -118,7 +118,7 @@ impl DurableConsumers {
     ) {
         // Use the same end offset for all readers of a stream, so that those that reach it can share a reader from the
         // next cycle on.
-        let ends: Vec<u64> = (0..streams.len()).filter_map(|index| Some(streams.view(index)?.end_offset())).collect();
+        let ends: Vec<u64> = streams.views().map(|view| view.end_offset()).collect();
         let Self { consumers, shared_readers, schedule, save_due, .. } = self;
         requests.sort_unstable();
         for alike in requests.chunk_by(|one, other| ReadRequest { id: other.id, ..*one } == *other) {
@@ -154,7 +154,7 @@ impl DurableConsumers {
     fn send(&mut self, streams: &Streams, context: &mut DeliveryContext<'_>, tally: &mut CycleResult) {
         for id in &self.schedule.awake {
             let Some(consumer) = self.consumers.get_mut(id) else { continue };
-            let Some(view) = streams.find(&consumer.stream).and_then(|index| streams.view(index)) else { continue };
+            let Some(view) = streams.named(&consumer.stream) else { continue };
             tally.has_more |= consumer.send(context);
             if let Some(letters) = &mut self.letters
                 && let Err(error) = consumer.dead_letter(*id, view, context, letters)

@@ -9,7 +9,7 @@ use super::owners::KINDS;
 use super::pending::{Key, Member};
 use super::shared::{Cluster, not_leader};
 use super::store::NameKind;
-use super::{DurableConsumers, truncated};
+use super::{DurableConsumers, no_such_stream, truncated};
 use crate::Permissions;
 use crate::filter::MeteredFilter;
 use crate::frames::{Acceptance, Refusal};
@@ -35,8 +35,8 @@ impl Joining<'_> {
 
     /// Returns whether the request is for the replicated log, or `None` if it leaves that open.
     pub(super) fn wants_replicated(&self) -> Option<bool> {
-        let index = self.asked.stream.as_ref().and_then(|stream| self.streams.find(stream));
-        index.map(|index| self.streams.is_replicated(index)).or_else(|| self.options.bridge.as_ref()?.replicated)
+        let stream = self.asked.stream.as_ref().filter(|stream| self.streams.find(stream).is_some());
+        stream.map(|stream| self.streams.is_replicated(stream)).or_else(|| self.options.bridge.as_ref()?.replicated)
     }
 
     /// Returns the first stream of a new consumer that does not specify one. If the request has a start position, this is
@@ -104,8 +104,7 @@ impl DurableConsumers {
             earlier.retain(|(view, _)| !left_out.contains(&view.stream));
             left_out.extend(earlier.iter().map(|(view, _)| view.stream.clone()));
         }
-        let is_replicated = streams.find(stream).is_some_and(|index| streams.is_replicated(index));
-        let log = self.cluster.as_ref().filter(|_| is_replicated).and_then(Cluster::identity);
+        let log = self.cluster.as_ref().filter(|_| streams.is_replicated(stream)).and_then(Cluster::identity);
         Acceptance { sub: asked.sub, left_out, log, ..Acceptance::default() }
     }
 
@@ -146,11 +145,10 @@ impl DurableConsumers {
             (None, Some(consumer)) => &*consumer.stream,
             (None, None) => joining.stream_of_filter(),
         };
-        let found = streams.find(stream).zip(streams.named(stream));
-        let missing = Refusal::new("no_such_stream", format!("the event log has no stream `{stream}`"));
+        let view = streams.named(stream).ok_or_else(|| no_such_stream(stream));
         // A follower outlives its first stream.
-        if found.is_none() && consumer.is_none_or(|consumer| consumer.moved.is_none()) {
-            return Err(missing);
+        if view.is_err() && consumer.is_none_or(|consumer| consumer.moved.is_none()) {
+            return Err(no_such_stream(stream));
         }
         let earlier =
             if known.is_none() && asked.stream.is_none() { self.earlier(asked, stream, streams) } else { Vec::new() };
@@ -180,8 +178,8 @@ impl DurableConsumers {
             None => {
                 self.check_leased_name(joining, stream)?;
                 self.check_creation(joining, counters)?;
-                let (index, view) = found.ok_or(missing)?;
-                let next = self.first_offset(joining, index)?;
+                let view = view?;
+                let next = self.first_offset(joining, view)?;
                 let id = self.create_with_history(joining, (view, next), &earlier, now)?;
                 self.apply_periods(id, joining).map(|()| id)?
             }

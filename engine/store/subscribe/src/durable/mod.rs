@@ -164,7 +164,11 @@ fn no_such_name(name: &str) -> String {
     format!("there is no durable subscription or group named {name}")
 }
 
-pub(super) fn unreadable(error: &StorageError) -> Refusal {
+pub(super) fn no_such_stream(name: &str) -> Refusal {
+    Refusal::new("no_such_stream", format!("the event log has no stream `{name}`"))
+}
+
+pub(super) fn unreadable(error: StorageError) -> Refusal {
     Refusal::new("log_unreadable", error.to_string())
 }
 

@@ -78,9 +78,9 @@ pub(super) fn offset_in(offsets: &Offsets, stream: &str) -> u64 {
 impl Streams {
     /// Returns the end of each stream. At startup, that of the replicated stream is not known yet.
     pub(crate) fn ends(&self, at_startup: bool) -> Offsets {
-        let known = (0..self.len()).filter(|index| !at_startup || !self.is_replicated(*index));
+        let known = self.views().filter(|view| !at_startup || !self.is_replicated(&view.stream));
         let end = |view: &View| if at_startup { self.end_at_startup(&view.stream) } else { view.end_offset() };
-        known.filter_map(|index| self.view(index)).map(|view| (view.stream.clone(), end(view))).collect()
+        known.map(|view| (view.stream.clone(), end(view))).collect()
     }
 }
 

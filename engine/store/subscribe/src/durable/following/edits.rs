@@ -152,7 +152,7 @@ impl DurableConsumers {
         let keeps_order = options.bridge.as_ref().is_some_and(|claim| !claim.writes_ahead);
         let switches = periods.windows(2).filter(|pair| keeps_order && !pair[1].is_applied);
         let mut barriers = vec![Offsets::new(); switches.clone().count()];
-        for (index, view) in self.following.views.clone().iter().enumerate() {
+        for view in &self.following.views.clone() {
             let stream = &*view.stream;
             let is_wanted = wanted.contains(&stream);
             let needs_stream = |Period { selection, from, is_applied, .. }: &Period| {
@@ -167,8 +167,8 @@ impl DurableConsumers {
                 barrier.insert(stream.to_owned(), offset_in(end, stream));
             }
             let start = match periods.iter().position(needs_stream) {
-                _ if streams.is_replicated(index) && !is_wanted => continue,
-                Some(0) => Some(self.first_offset(joining, index)?),
+                _ if streams.is_replicated(stream) && !is_wanted => continue,
+                Some(0) => Some(self.first_offset(joining, view)?),
                 found => found.map(|at| offset_in(&periods[at].from, stream)),
             };
             if self.consumers[&id].stream == stream && !is_wanted {

@@ -69,8 +69,8 @@ impl DurableConsumers {
             return Vec::new();
         };
         let (history, barriers) = (&self.following.history, self.barriers(&asked.filter, streams));
-        let others = self.following.views.iter().enumerate().filter(|(_, view)| view.stream != stream);
-        let found = others.filter_map(|(index, view)| {
+        let others = self.following.views.iter().filter(|view| view.stream != stream);
+        let found = others.filter_map(|view| {
             let name = &view.stream;
             let mut layouts = (0..history.len()).filter(|at| {
                 history[*at].unknown.contains(name)
@@ -79,7 +79,7 @@ impl DurableConsumers {
             let first = layouts.next()?;
             let end = *barriers[layouts.next_back().unwrap_or(first)].get(name)?;
             let entered_at = history[..first].last().map_or(0, |before| before.next_offset(name, streams));
-            let from = start(asked, [true; 3], streams, index).unwrap_or(0).max(entered_at);
+            let from = start(asked, [true; 3], view).unwrap_or(0).max(entered_at);
             Some((view.clone(), skip_other_topics(view, &asked.filter, from..end)))
         });
         found.filter(|(_, offsets)| !offsets.is_empty()).collect()

@@ -7,9 +7,12 @@
 //! - **Thread**: the delivery agent's runner.
 //! - **Invariant**: such a bridge's local consumer delivers no replicated record.
 
+use std::sync::Arc;
+
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::Counters;
 use eventstream_storage::TopicFilter;
+use eventstream_storage::log::View;
 
 use super::super::consumer::{Consumer, made, restored, saved, start};
 use super::super::owners::KINDS;
@@ -98,8 +101,8 @@ impl DurableConsumers {
         };
         // Reversed, so that the default stream is the first part, as it is for other consumers.
         let names = current.iter().rev().copied().chain(follower.left_at.keys().map(String::as_str));
-        let found = names.filter_map(|name| streams.find(name).zip(streams.named(name)));
-        let starts = found.map(|(index, view)| Ok((view, self.first_offset(joining, index)?)));
+        let starts =
+            names.filter_map(|name| streams.named(name)).map(|view| Ok((view, self.first_offset(joining, view)?)));
         let starts = starts.collect::<Result<Vec<_>, Refusal>>()?;
         let ((view, next), others) = starts.split_first().ok_or_else(no_topics)?;
         self.check_creation(joining, counters)?;
@@ -120,20 +123,20 @@ impl DurableConsumers {
     }
 
     /// Returns the offset at which a new consumer starts in a stream.
-    pub(in super::super) fn first_offset(&self, joining: &Joining<'_>, index: usize) -> Result<u64, Refusal> {
+    pub(in super::super) fn first_offset(&self, joining: &Joining<'_>, view: &Arc<View>) -> Result<u64, Refusal> {
         let Joining { asked, options, classes, streams, .. } = joining;
-        let Some(claim) = &options.bridge else { return start(asked, *classes, streams, index) };
+        let Some(claim) = &options.bridge else { return start(asked, *classes, view) };
         let former = claim.former_filter.as_ref().and_then(|former| TopicFilter::parse(former).ok());
-        let is_this_log = |name: &&str| (streams.replicated_name() == Some(name)) == streams.is_replicated(index);
+        let is_this_log = |name: &&str| streams.is_replicated(name) == streams.is_replicated(&view.stream);
         // Such a bridge is not new, but its position is in the other log.
         let has_moved = former.is_some_and(|former| !streams.of_filter(&former).iter().any(is_this_log));
         if !has_moved && asked.from != StartFrom::Latest {
-            return start(asked, *classes, streams, index);
+            return start(asked, *classes, view);
         }
         let added = claim.holder.and(self.periods(&options.name).first()).filter(|_| !has_moved);
-        let boundary = added.and_then(|period| period.from.get(&streams.view(index)?.stream));
+        let boundary = added.and_then(|period| period.from.get(&view.stream));
         let since = Subscribe { from: claim.since_ns.map_or(StartFrom::Live, StartFrom::Time), ..(*asked).clone() };
-        boundary.copied().map_or_else(|| start(&since, *classes, streams, index), Ok)
+        boundary.copied().map_or_else(|| start(&since, *classes, view), Ok)
     }
 
     /// Returns a replicated consumer at the position to which the local one has followed that stream, if it has.
@@ -152,7 +155,7 @@ impl Joining<'_> {
     /// Returns whether the request covers a stream.
     pub(in super::super) fn reads(&self, stream: &str) -> bool {
         self.asked.stream.as_ref().is_none_or(|only| only == stream)
-            && self.wants_replicated().is_none_or(|wanted| wanted == (self.streams.replicated_name() == Some(stream)))
+            && self.wants_replicated().is_none_or(|wanted| wanted == self.streams.is_replicated(stream))
     }
 
     /// Returns the streams that a new consumer starts with. A separate gateway's keys for replicated events would differ

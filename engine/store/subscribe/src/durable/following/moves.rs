@@ -60,7 +60,7 @@ impl Layout {
     /// Lowers the offsets in local streams that were truncated, or deleted and created again.
     fn fit_to(&mut self, streams: &Streams) {
         for (stream, end) in self.ends.iter_mut().chain(&mut self.moved_at) {
-            if streams.find(stream).is_some_and(|index| !streams.is_replicated(index)) {
+            if streams.find(stream).is_some() && !streams.is_replicated(stream) {
                 *end = streams.end_at_startup(stream).min(*end);
             }
         }
@@ -123,17 +123,14 @@ impl DurableConsumers {
         let is_guessed = file.is_none();
         let MovesFile { layout: mut previous, mut history, tags, followers, timelines, .. } =
             file.unwrap_or_else(|| MovesFile { layout: self.guess_layout(streams), ..MovesFile::default() });
-        let views: Vec<_> = (0..).map_while(|index| streams.view(index).cloned()).collect();
+        let views: Vec<_> = streams.views().cloned().collect();
         let end = |stream: &str| streams.end_at_startup(stream).max(previous.next_offset(stream, streams));
         previous.moved_at = views.iter().map(|view| (view.stream.clone(), end(&view.stream))).collect();
         previous.moved_ns = unix_now();
         // A run that could not save its layout may have stored any topic in any stream that has grown.
         let has_grown = |(stream, end): &(&String, &u64)| **end > previous.next_offset(stream, streams);
         let grown = previous.moved_at.iter().filter(|_| store.are_moves_unsaved()).filter(has_grown);
-        let uncertain: Vec<&str> = grown
-            .map(|(stream, _)| stream.as_str())
-            .filter(|stream| streams.replicated_name() != Some(stream))
-            .collect();
+        let uncertain = Vec::from_iter(grown.map(|(stream, _)| &**stream).filter(|it| !streams.is_replicated(it)));
         let has_moved = previous.routing != *streams.routing() || !uncertain.is_empty();
         previous.unknown.extend(uncertain.iter().map(|stream| (*stream).to_owned()));
         warn_of_forgotten_ids(&previous, streams);
@@ -196,7 +193,7 @@ impl DurableConsumers {
                 || streams.replicated_name() == Some(name)
                 || self.consumers.values().any(|consumer| consumer.stream == *name)
         });
-        let names = (0..streams.len()).filter_map(|index| Some(&streams.view(index)?.stream));
+        let names = streams.views().map(|view| &view.stream);
         let used = names.filter(|name| streams.len() > 1 && streams.end_at_startup(name) > 0);
         let unknown = used.filter(|name| routing.filters(name).is_none_or(<[_]>::is_empty)).cloned().collect();
         Layout { routing, unknown, ..Layout::default() }
