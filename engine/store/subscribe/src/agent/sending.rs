@@ -35,6 +35,7 @@ impl DeliveryAgent {
         if self.now >= self.disk_retry_at {
             let (room, mut touched) = (self.spec.limits.read_bytes_of(self.durable.member_count()), Vec::new());
             let mut context = DeliveryContext {
+                streams: &self.spec.streams,
                 clients: &mut self.clients,
                 counters: &mut self.counters,
                 room,
@@ -42,7 +43,7 @@ impl DeliveryAgent {
                 now: self.now,
                 touched: &mut touched,
             };
-            let (read, failed) = self.durable.step(&self.spec.streams, &mut context);
+            let (read, failed) = self.durable.step(&mut context);
             count = read;
             touched.into_iter().for_each(|connection| self.list(connection));
             if let Some(error) = failed {

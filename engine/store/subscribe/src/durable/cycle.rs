@@ -8,7 +8,6 @@ use super::delivery::{DeliveryContext, Stepped};
 use super::shared_reader::{AttachedConsumers, SharedReaders};
 use super::{DurableConsumers, SAVE_AFTER_NS};
 use crate::reader_budget::ReaderBudget;
-use crate::reading::Streams;
 
 /// A read request for a consumer that has capacity for new records.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,24 +41,20 @@ impl CycleResult {
 impl DurableConsumers {
     /// Sends records to the members that have capacity. Returns the number of records read and the last error, if any.
     /// An error does not stop the other consumers.
-    pub(crate) fn step(
-        &mut self,
-        streams: &Streams,
-        context: &mut DeliveryContext<'_>,
-    ) -> (usize, Option<StorageError>) {
+    pub(crate) fn step(&mut self, context: &mut DeliveryContext<'_>) -> (usize, Option<StorageError>) {
         let mut tally = CycleResult::default();
         self.has_more = false;
         self.take_dead_lettered(context.now);
-        self.take_returned(streams, context.now);
+        self.take_returned(context.streams, context.now);
         self.return_to_leader(context.now);
-        self.serve_other_nodes(streams, context.now);
+        self.serve_other_nodes(context.streams, context.now);
         self.send_move_notices(context);
         self.send_save_notices(context);
         self.schedule.ring(&mut self.consumers, context.now);
-        let requests = self.redeliver(streams, context, &mut tally);
-        self.read(requests, streams, context, &mut tally);
-        self.serve_followers(streams, context, &mut tally);
-        self.send(streams, context, &mut tally);
+        let requests = self.redeliver(context, &mut tally);
+        self.read(requests, context, &mut tally);
+        self.serve_followers(context, &mut tally);
+        self.send(context, &mut tally);
         self.schedule.settle(&mut self.consumers, context.now);
         self.has_more |= tally.has_more;
         (tally.records, tally.failed)
@@ -79,17 +74,12 @@ impl DurableConsumers {
         }
     }
 
-    fn redeliver(
-        &mut self,
-        streams: &Streams,
-        context: &mut DeliveryContext<'_>,
-        tally: &mut CycleResult,
-    ) -> Vec<ReadRequest> {
+    fn redeliver(&mut self, context: &mut DeliveryContext<'_>, tally: &mut CycleResult) -> Vec<ReadRequest> {
         let mut requests = Vec::new();
         for &id in &self.schedule.awake {
             let Some(consumer) = self.consumers.get_mut(&id).filter(|one| one.moved.is_none()) else { continue };
-            let Some(stream) = streams.find(&consumer.stream) else { continue };
-            let Some(view) = streams.view(stream) else { continue };
+            let Some(stream) = context.streams.find(&consumer.stream) else { continue };
+            let Some(view) = context.streams.view(stream) else { continue };
             consumer.begin_cycle(context);
             if !consumer.may_share_reader() {
                 self.shared_readers.detach(id, consumer);
@@ -109,16 +99,10 @@ impl DurableConsumers {
     }
 
     /// Reads new records.
-    fn read(
-        &mut self,
-        mut requests: Vec<ReadRequest>,
-        streams: &Streams,
-        context: &mut DeliveryContext<'_>,
-        tally: &mut CycleResult,
-    ) {
+    fn read(&mut self, mut requests: Vec<ReadRequest>, context: &mut DeliveryContext<'_>, tally: &mut CycleResult) {
         // Use the same end offset for all readers of a stream, so that those that reach it can share a reader from the
         // next cycle on.
-        let ends: Vec<u64> = streams.views().map(|view| view.end_offset()).collect();
+        let ends: Vec<u64> = context.streams.views().map(|view| view.end_offset()).collect();
         let Self { consumers, shared_readers, schedule, save_due, .. } = self;
         requests.sort_unstable();
         for alike in requests.chunk_by(|one, other| ReadRequest { id: other.id, ..*one } == *other) {
@@ -128,7 +112,9 @@ impl DurableConsumers {
                 continue;
             }
             for id in ids {
-                let (Some(consumer), Some(view)) = (consumers.get_mut(&id), streams.view(stream)) else { continue };
+                let (Some(consumer), Some(view)) = (consumers.get_mut(&id), context.streams.view(stream)) else {
+                    continue;
+                };
                 tally.add(consumer.read_on(view, ends[stream], context));
                 consumer.charge_readers(context);
             }
@@ -137,7 +123,7 @@ impl DurableConsumers {
         let SharedReaders { all, matcher, .. } = shared_readers;
         for shared_reader in all {
             let before @ (stream, _) = shared_reader.place();
-            let Some(view) = streams.view(stream) else { continue };
+            let Some(view) = context.streams.view(stream) else { continue };
             tally.add(shared_reader.read_on(
                 view,
                 ends[stream],
@@ -151,10 +137,10 @@ impl DurableConsumers {
         }
     }
 
-    fn send(&mut self, streams: &Streams, context: &mut DeliveryContext<'_>, tally: &mut CycleResult) {
+    fn send(&mut self, context: &mut DeliveryContext<'_>, tally: &mut CycleResult) {
         for id in &self.schedule.awake {
             let Some(consumer) = self.consumers.get_mut(id) else { continue };
-            let Some(view) = streams.named(&consumer.stream) else { continue };
+            let Some(view) = context.streams.named(&consumer.stream) else { continue };
             tally.has_more |= consumer.send(context);
             if let Some(letters) = &mut self.letters
                 && let Err(error) = consumer.dead_letter(*id, view, context, letters)

@@ -19,7 +19,7 @@ use crate::filter::MeteredFilter;
 use crate::frames;
 use crate::link::ConnectionKey;
 use crate::reader_budget::ReaderBudget;
-use crate::reading::{body, is_selected, origin};
+use crate::reading::{Streams, body, is_selected, origin};
 
 /// Maximum number of records scanned per cycle, whether or not they match the consumer.
 pub(super) const CYCLE_RECORDS: u64 = 4_096;
@@ -30,6 +30,7 @@ const NEAR_RECORDS: u64 = 256;
 
 /// The delivery agent's state that durable consumers use during a cycle.
 pub(crate) struct DeliveryContext<'a> {
+    pub streams: &'a Streams,
     pub clients: &'a mut HashMap<ConnectionKey, Client>,
     pub counters: &'a mut Counters,
     /// Maximum number of bytes encoded for one member at a time.

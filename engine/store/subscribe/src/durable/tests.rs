@@ -98,6 +98,7 @@ impl Fixture {
 
     fn step(&mut self) -> usize {
         let mut context = DeliveryContext {
+            streams: &self.streams,
             clients: &mut self.clients,
             counters: &mut self.counters,
             room: 1 << 20,
@@ -105,7 +106,7 @@ impl Fixture {
             now: self.now,
             touched: &mut Vec::new(),
         };
-        let (count, failed) = self.names.step(&self.streams, &mut context);
+        let (count, failed) = self.names.step(&mut context);
         assert!(failed.is_none(), "{failed:?}");
         self.names.save_if_due(self.now);
         count

@@ -19,14 +19,9 @@ use crate::reading::Streams;
 type Parts = HashMap<u32, Consumer>;
 
 impl DurableConsumers {
-    pub(in super::super) fn serve_followers(
-        &mut self,
-        streams: &Streams,
-        context: &mut DeliveryContext<'_>,
-        tally: &mut CycleResult,
-    ) {
+    pub(in super::super) fn serve_followers(&mut self, context: &mut DeliveryContext<'_>, tally: &mut CycleResult) {
         let parts = &mut self.consumers;
-        let now = context.now;
+        let DeliveryContext { streams, now, .. } = *context;
         for (first, follower) in &mut self.following.followers {
             if parts[first].pending.members().is_empty() {
                 continue;
@@ -41,7 +36,7 @@ impl DurableConsumers {
                 follower.share_capacity(id, parts, end);
                 let Some(part) = parts.get_mut(&id).filter(|part| !part.pending.members().is_empty()) else { continue };
                 self.schedule.wake(id, part);
-                let served = serve(part, end(part), streams, context);
+                let served = serve(part, end(part), context);
                 if served.as_ref().is_ok_and(|served| served.records > 0) {
                     next_turn.get_or_insert(index + 1);
                 }
@@ -98,13 +93,8 @@ impl Follower {
 }
 
 /// Delivers a part's records before offset `end`.
-fn serve(
-    part: &mut Consumer,
-    end: u64,
-    streams: &Streams,
-    context: &mut DeliveryContext<'_>,
-) -> Result<Stepped, StorageError> {
-    let Some(view) = streams.named(&part.stream) else { return Ok(Stepped::default()) };
+fn serve(part: &mut Consumer, end: u64, context: &mut DeliveryContext<'_>) -> Result<Stepped, StorageError> {
+    let Some(view) = context.streams.named(&part.stream) else { return Ok(Stepped::default()) };
     if part.reader.is_none() {
         // This fails until the node's copy of the replicated stream has reached the position.
         part.reader = part.open_reader(view).ok();
