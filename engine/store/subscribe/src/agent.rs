@@ -192,11 +192,7 @@ impl DeliveryAgent {
     fn close(&mut self, connection: ConnectionKey) {
         self.compiler.cancel(connection);
         self.searches.cancel(connection);
-        let Some(client) = self.clients.get(&connection) else { return };
-        let subs: Vec<u32> = client.subs.keys().copied().collect();
-        for sub in subs {
-            self.remove(connection, sub);
-        }
+        self.remove_all(connection);
         if let Some(mut client) = self.clients.remove(&connection) {
             self.counters.add(Counter::SUBSCRIPTION_DELIVERED, client.take_delivered());
             self.counters.add(Counter::SUBSCRIPTION_DROPPED_GONE, client.give_up());

@@ -155,6 +155,11 @@ impl Client {
         }
     }
 
+    /// Returns the client's user, unless the client has full access.
+    pub fn limited_user(&self) -> Option<&Arc<dyn Permissions>> {
+        self.identity.as_ref().filter(|user| !user.is_unlimited())
+    }
+
     /// Starts to limit the unsent data in the kernel.
     pub(crate) fn limit_memory(&mut self, now: Nanos) {
         let relay_bytes = self.turn.origin().and_then(|_| sockopt::socket_send_buffer_size(&self.socket).ok());

@@ -49,14 +49,17 @@ impl DeliveryAgent {
         client.identity = Some(identity.clone());
         let Some(client) = self.clients.get(&connection) else { return };
         let refused = client.subs.iter().find_map(|(sub, of)| {
-            let of_fan_out = self.fan_outs.get(of.fan_out).map(|fan_out| &fan_out.kind.filter);
-            let filter = of_fan_out.or_else(|| self.durable.filter_of((connection, *sub)))?;
             let key = (connection, *sub);
-            let checked = check_permissions(client, filter, self.durable.joined_name(key));
+            let checked = match self.fan_outs.get(of.fan_out) {
+                Some(fan_out) => check_permissions(client, &fan_out.kind.filter, None),
+                None => self
+                    .durable
+                    .filter_and_name(key)
+                    .map(|(filter, name)| check_permissions(client, filter, Some(name)))?,
+            };
             Some((*sub, checked.and_then(|()| self.durable.check_member(key, &*identity)).err()?))
         });
         let Some((sub, refusal)) = refused.or_else(|| self.searches.refusal(connection, client)) else { return };
-        let subs: Vec<u32> = client.subs.keys().copied().collect();
         if let Some(client) = self.clients.get_mut(&connection) {
             let is_mid_frame = client.waiting_bytes() > 0;
             // Discard the buffered output, because it was selected under the old permissions.
@@ -68,18 +71,14 @@ impl DeliveryAgent {
             }
             client.disconnect();
         }
-        subs.into_iter().for_each(|sub| _ = self.remove(connection, sub));
+        self.remove_all(connection);
         self.list(connection);
     }
 
     /// Removes details from a mismatch error, so that a restricted user cannot see the filter of another client's
     /// durable subscription or group.
     pub(super) fn redact(&self, connection: ConnectionKey, refusal: Refusal) -> Refusal {
-        let is_limited = self
-            .clients
-            .get(&connection)
-            .and_then(|client| client.identity.as_ref())
-            .is_some_and(|of| !of.is_unlimited());
+        let is_limited = self.clients.get(&connection).is_some_and(|client| client.limited_user().is_some());
         if is_limited && matches!(refusal.code, "group_mismatch" | "durable_mismatch") {
             return Refusal::new(
                 refusal.code,

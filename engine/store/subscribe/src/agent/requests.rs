@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use eventstream_core::frame::Class;
 use eventstream_core::tcp_info::since_last_ack;
 use eventstream_metrics::Counter;
 use eventstream_record::PayloadFilter;
@@ -89,10 +90,7 @@ impl DeliveryAgent {
         if !self.clients.contains_key(&connection) {
             return;
         }
-        let about = match &asked {
-            Ok(request) => Some(request.sub()),
-            Err((sub, _)) => *sub,
-        };
+        let about = asked.as_ref().map_or_else(|(sub, _)| *sub, |request| Some(request.sub()));
         let answered = match asked {
             Ok(ClientRequest::Subscribe(subscribe)) => self.subscribe(connection, &subscribe, filter),
             Ok(ClientRequest::Unsubscribe(sub)) => self.unsubscribe(connection, sub),
@@ -108,18 +106,15 @@ impl DeliveryAgent {
             Ok(ClientRequest::Search(request)) => self.start_search(connection, &request),
             Err((_, refusal)) => Err(refusal),
         };
-        if let Err(refusal) = answered
-            && let Some(client) = self.clients.get_mut(&connection)
-        {
+        let Some(client) = self.clients.get_mut(&connection) else { return };
+        if let Err(refusal) = answered {
             client.push_control(|out| frames::error(out, about, &refusal, at_byte, false));
             self.counters
                 .add(Counter::SUBSCRIPTION_REQUESTS_REFUSED, u64::from(![STANDBY, NO_TOPICS].contains(&refusal.code)));
         }
         // Disconnect a client that keeps sending requests without reading the responses, so that it cannot exhaust
         // memory.
-        if let Some(client) = self.clients.get_mut(&connection)
-            && client.waiting_control_bytes()
-                > RESPONSE_BACKLOG_FACTOR * self.spec.limits.backlog_bytes + client.runs_bytes
+        if client.waiting_control_bytes() > RESPONSE_BACKLOG_FACTOR * self.spec.limits.backlog_bytes + client.runs_bytes
         {
             self.counters.add(Counter::SUBSCRIBERS_DISCONNECTED, u64::from(!client.is_gone()));
             client.disconnect();
@@ -142,12 +137,10 @@ impl DeliveryAgent {
         has_memory?;
         let sub = asked.sub;
         if client.subs.contains_key(&sub) {
-            return Err(Refusal::new(
-                "sub_in_use",
-                format!(
-                    "this connection already has a subscription with number {sub}; use another subscription number"
-                ),
-            ));
+            let message = format!(
+                "this connection already has a subscription with number {sub}; use another subscription number"
+            );
+            return Err(Refusal::new("sub_in_use", message));
         }
         let limit = self.spec.limits.subs_per_connection;
         if client.subs.len() >= limit {
@@ -247,8 +240,8 @@ impl DeliveryAgent {
         let Some(options) = &asked.kept else { return Ok(()) };
         let classes = asked.classes.unwrap_or(self.spec.logged);
         let key = (connection, asked.sub);
-        let identity = self.clients.get(&connection).and_then(|client| client.identity.clone());
-        let user = identity.as_deref().filter(|identity| !identity.is_unlimited());
+        let identity = self.clients.get(&connection).and_then(|client| client.limited_user().cloned());
+        let user = identity.as_deref();
         let joining = Joining { asked, filter, options, classes, streams: &self.spec.streams, user };
         let mut joined = self.durable.join(key, &joining, self.now, &mut self.counters);
         if joined.as_ref().is_err_and(|refusal| refusal.code == IN_USE) {
@@ -331,9 +324,7 @@ impl DeliveryAgent {
         let displaced = self.durable.take_displaced(self.now).into_iter().map(|key| (key, IN_USE, DISPLACED));
         for ((connection, sub), code, message) in deposed.chain(moved).chain(displaced) {
             if let Some(client) = self.clients.get_mut(&connection) {
-                client.push_control(|out| {
-                    frames::error(out, Some(sub), &Refusal::new(code, message.to_owned()), 0, true)
-                });
+                client.push_control(|out| frames::error(out, Some(sub), &Refusal::new(code, message), 0, true));
                 let _ = client.flush();
                 client.disconnect();
             }
@@ -378,15 +369,10 @@ impl DeliveryAgent {
     }
 
     /// Returns the subset of `classes` that is not logged. Events of these classes come directly from the workers.
-    pub(super) fn live_classes(
-        &self,
-        classes: [bool; 3],
-    ) -> impl Iterator<Item = eventstream_core::frame::Class> + use<> {
+    pub(super) fn live_classes(&self, classes: [bool; 3]) -> impl Iterator<Item = Class> + use<> {
         let has_log = !self.spec.streams.is_empty();
         let logged = self.spec.logged;
-        eventstream_core::frame::Class::ALL
-            .into_iter()
-            .filter(move |class| classes[*class as usize] && !(has_log && logged[*class as usize]))
+        Class::ALL.into_iter().filter(move |class| classes[*class as usize] && !(has_log && logged[*class as usize]))
     }
 
     pub(super) fn join_tail(&mut self, fan_out: u32, connection: ConnectionKey) {
@@ -423,6 +409,11 @@ impl DeliveryAgent {
         }
         self.counters.add(Counter::SUBSCRIPTIONS_CLOSED, 1);
         true
+    }
+
+    pub(super) fn remove_all(&mut self, connection: ConnectionKey) {
+        let subs = self.clients.get(&connection).into_iter().flat_map(|client| client.subs.keys().copied());
+        Vec::from_iter(subs).into_iter().for_each(|sub| _ = self.remove(connection, sub));
     }
 
     pub(super) fn count(&mut self, connection: ConnectionKey, sub: u32) -> Result<(), Refusal> {

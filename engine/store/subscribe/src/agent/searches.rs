@@ -59,7 +59,7 @@ impl DeliveryAgent {
         if self.searches.running.contains_key(&connection) {
             return Err(Refusal::new("sub_in_use", "this connection already has a search; wait until it finishes"));
         }
-        let user = client.identity.as_ref().filter(|user| !user.is_unlimited()).map(|user| user.name().to_owned());
+        let user = client.limited_user().map(|user| user.name().to_owned());
         let (outbox, results) = service.outbox(append_frame, Some(waker.clone()));
         service.start(Job { search, topics: vec![filter.clone()], user, form: Form::Plain }, None, outbox);
         self.searches.running.insert(connection, (filter, results));

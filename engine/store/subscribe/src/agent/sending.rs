@@ -349,13 +349,9 @@ impl DeliveryAgent {
         }
         // Remove the subscriptions of failed sockets now. The TCP agent reports later that the connections have closed.
         for connection in gone {
-            let subs: Vec<u32> =
-                self.clients.get(&connection).map(|client| client.subs.keys().copied().collect()).unwrap_or_default();
             let waiting = self.clients.get_mut(&connection).map_or(0, Client::give_up);
             self.counters.add(Counter::SUBSCRIPTION_DROPPED_GONE, waiting);
-            for sub in subs {
-                self.remove(connection, sub);
-            }
+            self.remove_all(connection);
         }
         count
     }

@@ -112,8 +112,7 @@ impl DurableConsumers {
     pub(super) fn known(&self, joining: &Joining<'_>, kind: NameKind) -> Option<u32> {
         let (Joining { options, streams, .. }, wanted) = (joining, joining.wants_replicated());
         let homes = [false, true].into_iter().filter(|is_shared| wanted.is_none_or(|wanted| wanted == *is_shared));
-        let name: std::sync::Arc<str> = options.name.as_str().into();
-        let mut ids = homes.filter_map(|is_shared| self.ids.get(&(kind, is_shared, name.clone())).copied());
+        let mut ids = homes.filter_map(|is_shared| self.id_of(kind, is_shared, &options.name));
         ids.find(|id| wanted.is_some() || !self.is_handed_off(*id, streams))
     }
 

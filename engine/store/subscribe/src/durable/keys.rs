@@ -13,7 +13,7 @@ use super::pending::Key;
 
 #[derive(Default)]
 pub(super) struct EventKeys {
-    runs: Option<Arc<Runs>>,
+    pub runs: Option<Arc<Runs>>,
     /// The members that have requested the runs.
     pub members: HashSet<Key>,
     /// The members that need a new `$esc/runs`.
@@ -25,10 +25,6 @@ fn name(consumer: &Consumer) -> String {
 }
 
 impl DurableConsumers {
-    pub(super) fn load_keys(&mut self) {
-        self.keys.runs = self.store.as_ref().and_then(|store| store.runs());
-    }
-
     /// Returns whether the latest member of a local consumer requested the runs, as gateways do.
     pub(super) fn is_of_bridge(&self, consumer: &Consumer) -> bool {
         self.keys.runs.as_ref().is_some_and(|runs| runs.are_used_by(&consumer.stream, &name(consumer)))

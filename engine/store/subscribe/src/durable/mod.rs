@@ -188,9 +188,13 @@ impl DurableConsumers {
             }
         }
         this.load_owners();
-        this.load_keys();
+        this.keys.runs = this.store.as_ref().and_then(Store::runs);
         this.follow_moves(streams);
         this
+    }
+
+    fn id_of(&self, kind: NameKind, is_shared: bool, name: &str) -> Option<u32> {
+        self.ids.get(&(kind, is_shared, name.into())).copied()
     }
 
     fn insert(&mut self, consumer: Consumer, now: Nanos) -> u32 {
@@ -288,14 +292,13 @@ impl DurableConsumers {
         self.has_more = true;
     }
 
-    /// Returns the filter of a member's consumer.
-    pub fn filter_of(&self, key: Key) -> Option<&TopicFilter> {
-        self.members.get(&key).and_then(|id| self.consumers.get(id)).map(|consumer| &consumer.filter)
+    fn consumer_of(&self, key: Key) -> Option<&Consumer> {
+        self.consumers.get(self.members.get(&key)?)
     }
 
-    /// Returns the name of a member's consumer.
-    pub fn joined_name(&self, key: Key) -> Option<&str> {
-        self.members.get(&key).and_then(|id| self.consumers.get(id)).map(|consumer| &*consumer.name)
+    /// Returns the filter and the name of a member's consumer.
+    pub fn filter_and_name(&self, key: Key) -> Option<(&TopicFilter, &str)> {
+        self.consumer_of(key).map(|consumer| (&consumer.filter, &*consumer.name))
     }
 
     /// Saves the changed positions if a save is due.
@@ -378,8 +381,8 @@ impl DurableConsumers {
     /// Returns the consumer that an operator means. `homes` lists the values of `is_shared` to try.
     fn find(&self, kind: Option<NameKind>, name: &str, homes: &[bool]) -> Result<Option<u32>, String> {
         let of_kind = |one| {
-            let mut ids = homes.iter().filter_map(|is_shared| self.ids.get(&(one, *is_shared, name.into())));
-            ids.next().copied().filter(|_| kind.is_none_or(|kind| kind == one))
+            let id = homes.iter().find_map(|is_shared| self.id_of(one, *is_shared, name));
+            id.filter(|_| kind.is_none_or(|kind| kind == one))
         };
         match [NameKind::Durable, NameKind::Group].map(of_kind) {
             [Some(_), Some(_)] => {

@@ -11,6 +11,8 @@
 //! - **Thread**: the delivery agent's runner. A node that is not the leader waits for the leader before it assigns a name.
 //! - **Invariant**: a new consumer's owner is saved before its position.
 
+use std::collections::HashMap;
+
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_storage::StorageError;
 use serde::{Deserialize, Serialize};
@@ -103,7 +105,7 @@ impl Consumer {
 }
 
 /// Splits the cluster's entries into owners and positions.
-pub(super) fn split_owners(entries: Positions) -> (Vec<(String, String)>, Positions) {
+pub(super) fn split_owners(entries: Positions) -> (HashMap<String, String>, Positions) {
     let (owners, positions): (Positions, _) = entries.into_iter().partition(|(key, _)| key.starts_with(KEY_PREFIX));
     (owners.into_iter().filter_map(|(key, user)| Some((key, String::from_utf8(user).ok()?))).collect(), positions)
 }
@@ -131,10 +133,10 @@ impl DurableConsumers {
             return Ok(());
         }
         let name = &joining.options.name;
-        let local = kinds.iter().filter_map(|kind| self.ids.get(&(*kind, false, name.as_str().into())));
+        let local = kinds.iter().filter_map(|kind| self.id_of(*kind, false, name));
         // The leader may have deleted a consumer that this node has handed to it.
-        let local = local.filter(|id| !self.is_handed_off(**id, joining.streams));
-        let mut owners = Vec::from_iter(local.filter_map(|id| self.consumers[id].owner.clone()));
+        let local = local.filter(|id| !self.is_handed_off(*id, joining.streams));
+        let mut owners = Vec::from_iter(local.filter_map(|id| self.consumers[&id].owner.clone()));
         if let Some(stream) = joining.streams.replicated_name() {
             let keys = kinds.iter().flat_map(|kind| [(*kind, name.clone()), (*kind, leased_name(name, stream))]);
             let query = OwnerQuery { owners_of: keys.collect() };
@@ -147,8 +149,8 @@ impl DurableConsumers {
     }
 
     pub(super) fn replicated_owners(&self, query: OwnerQuery) -> Vec<String> {
-        let ids = query.owners_of.into_iter().filter_map(|(kind, name)| self.ids.get(&(kind, true, name.into())));
-        ids.filter_map(|id| self.consumers[id].owner.clone()).collect()
+        let ids = query.owners_of.into_iter().filter_map(|(kind, name)| self.id_of(kind, true, &name));
+        ids.filter_map(|id| self.consumers[&id].owner.clone()).collect()
     }
 
     /// Keeps the name of a bridge in the engine's file for the engine's gateway, while it has no owner. Any other gateway
@@ -165,8 +167,7 @@ impl DurableConsumers {
 
     /// Checks that a member whose permissions have changed may stay.
     pub fn check_member(&self, key: Key, user: &dyn Permissions) -> Result<(), Refusal> {
-        let consumer = self.members.get(&key).and_then(|id| self.consumers.get(id));
-        consumer.map_or(Ok(()), |consumer| check_owner(user, &consumer.name, consumer.owner.as_deref()))
+        self.consumer_of(key).map_or(Ok(()), |consumer| check_owner(user, &consumer.name, consumer.owner.as_deref()))
     }
 
     /// Records the user of a joining member, which becomes the owner of a consumer that has none.
@@ -205,8 +206,7 @@ impl DurableConsumers {
     }
 
     /// Assigns stored owners to the local consumers, or to the replicated ones if `is_shared` is set.
-    pub(super) fn restore_owners(&mut self, owners: Vec<(String, String)>, is_shared: bool) {
-        let mut owners: std::collections::HashMap<_, _> = owners.into_iter().collect();
+    pub(super) fn restore_owners(&mut self, mut owners: HashMap<String, String>, is_shared: bool) {
         for consumer in self.consumers.values_mut().filter(|consumer| consumer.is_shared == is_shared) {
             consumer.owner = owners.remove(&owner_key(consumer.kind, &consumer.name));
             let created = owners.remove(&created_key(consumer.kind, &consumer.name));
@@ -219,7 +219,7 @@ impl DurableConsumers {
     /// Loads the owners of the local consumers.
     pub(super) fn load_owners(&mut self) {
         match self.store.as_ref().map(|store| store.read_owners()) {
-            Some(Ok(owners)) => self.restore_owners(owners, false),
+            Some(Ok(owners)) => self.restore_owners(owners.into_iter().collect(), false),
             Some(Err(error)) => {
                 tracing::error!(target: LOG_TARGET, %error, "cannot read the owners of durable subscriptions; each will belong to the first user \
                  who joins it")

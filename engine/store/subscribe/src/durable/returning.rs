@@ -75,8 +75,8 @@ impl DurableConsumers {
         // A former leader keeps its replicated consumers until its next leadership check, but cannot save changes to
         // them.
         let homes: &[bool] = if self.is_leader() { &[false, true] } else { &[false] };
-        let id_of = |kind, is_shared| self.ids.get(&(kind, is_shared, letter.group.as_str().into())).copied();
-        let ids_of = |kind| Vec::from_iter(homes.iter().filter_map(|is_shared| id_of(kind, *is_shared)));
+        let ids_of =
+            |kind| Vec::from_iter(homes.iter().filter_map(|is_shared| self.id_of(kind, *is_shared, &letter.group)));
         let ids = kinds(letter.is_of_group).into_iter().map(ids_of).find(|ids| !ids.is_empty()).unwrap_or_default();
         let parts =
             ids.into_iter().flat_map(|first| self.local_parts(first).into_iter().map(move |part| (first, part)));

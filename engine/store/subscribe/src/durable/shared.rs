@@ -204,8 +204,7 @@ impl DurableConsumers {
         let gone = self.drop_shared(now);
         self.keep_returned();
         if let Some((term, positions)) = loaded {
-            let (owners, positions) = split_owners(positions);
-            let attributes: HashMap<_, _> = owners.iter().cloned().collect();
+            let (attributes, positions) = split_owners(positions);
             for (name, line) in positions {
                 let saved: Option<Saved> = line.strip_suffix(b"\n").and_then(store::decode);
                 let saved = saved.map(|line| refined(line, &attributes));
@@ -220,7 +219,7 @@ impl DurableConsumers {
                     }
                 }
             }
-            self.restore_owners(owners, true);
+            self.restore_owners(attributes.clone(), true);
             if let Some(cluster) = &mut self.cluster {
                 (cluster.term, cluster.attributes) = (Some(term), attributes);
             }

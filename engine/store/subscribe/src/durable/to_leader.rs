@@ -111,7 +111,7 @@ impl DurableConsumers {
     fn reopen_shared(&mut self, Reopen { group, is_durable, offsets }: &Reopen, streams: &Streams, now: Nanos) -> bool {
         let leased =
             |kind| self.leased_id(kind, group, streams.replicated_name()?).filter(|id| !self.is_held(*id, now));
-        let name = |kind| self.ids.get(&(kind, true, group.as_str().into())).copied().or_else(|| leased(kind));
+        let name = |kind| self.id_of(kind, true, group).or_else(|| leased(kind));
         let Some(id) = kinds(!is_durable).into_iter().find_map(name) else { return false };
         let Some(consumer) = self.consumers.get_mut(&id) else { return false };
         self.shared_readers.detach(id, consumer);

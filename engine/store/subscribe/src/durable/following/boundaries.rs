@@ -9,7 +9,8 @@ use eventstream_storage::TopicFilter;
 use eventstream_storage::log::View;
 use serde::{Deserialize, Serialize};
 
-use super::super::{DurableConsumers, NameKind};
+use super::super::DurableConsumers;
+use super::super::owners::KINDS;
 use crate::reading::Streams;
 
 /// Number of periods that are kept after a bridge has passed them, for redeliveries and replayed dead letters.
@@ -86,9 +87,7 @@ impl Streams {
 
 impl DurableConsumers {
     pub(super) fn local_id(&self, group: &str) -> Option<u32> {
-        [NameKind::Group, NameKind::Durable]
-            .iter()
-            .find_map(|kind| self.ids.get(&(*kind, false, group.into())).copied())
+        KINDS.into_iter().find_map(|kind| self.id_of(kind, false, group))
     }
 
     pub(super) fn periods(&self, group: &str) -> &[Period] {

@@ -175,7 +175,7 @@ impl DurableConsumers {
                 self.make_follower(id, Follower::default());
             } else if let Some(next) = start.filter(|_| self.part_in(id, stream).is_none()) {
                 self.make_follower(id, Follower::default());
-                self.set_part(id, self.starting_at(id, stream, next, streams), streams);
+                self.start_part(id, stream, next, streams);
             }
             let part = self.part_in(id, stream).and_then(|part| self.consumers.get_mut(&part));
             let Some((part, follower)) = part.zip(self.following.followers.get_mut(&id)) else { continue };

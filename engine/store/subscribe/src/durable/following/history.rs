@@ -88,9 +88,8 @@ impl DurableConsumers {
     /// Warns once if a replicated name lacks this node's earlier records, because it was created on another node.
     pub(in super::super) fn report_unread_history(&mut self, joining: &Joining<'_>, stream: &str) {
         let Joining { asked, options, streams, .. } = joining;
-        let has_local_part = self.ids.contains_key(&(joining.kind(), false, options.name.as_str().into()));
         if joining.wants_replicated().is_none()
-            && !has_local_part
+            && self.id_of(joining.kind(), false, &options.name).is_none()
             && !self.following.reported_names.contains(&options.name)
             && let Some((view, _)) = self.earlier(asked, stream, streams).first()
         {
@@ -125,7 +124,7 @@ impl DurableConsumers {
             );
         }
         // This is what remains of a name that was handed to the leader, and deleted there.
-        if let Some(&old) = self.ids.get(&(joining.kind(), false, options.name.as_str().into())) {
+        if let Some(old) = self.id_of(joining.kind(), false, &options.name) {
             self.evict(old, now);
             self.delete_by_id(old).map_err(|error| Refusal::new("not_kept", error))?;
         }
@@ -144,7 +143,7 @@ impl DurableConsumers {
         };
         self.make_follower(id, follower);
         for (view, next) in &parts[1..] {
-            self.set_part(id, self.starting_at(id, &view.stream, *next, streams), streams);
+            self.start_part(id, &view.stream, *next, streams);
         }
         let leader_part = self.part_in(id, &view.stream).filter(|_| !is_local(view));
         self.following.followers.entry(id).and_modify(|follower| follower.leader_part = leader_part);

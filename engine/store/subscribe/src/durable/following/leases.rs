@@ -124,7 +124,7 @@ pub(in super::super) fn leased_name(name: &str, stream: &str) -> String {
 impl DurableConsumers {
     /// Returns the ID of a leased position on the leader.
     pub(in super::super) fn leased_id(&self, kind: NameKind, name: &str, stream: &str) -> Option<u32> {
-        self.ids.get(&(kind, true, leased_name(name, stream).into())).copied()
+        self.id_of(kind, true, &leased_name(name, stream))
     }
 
     /// Refuses a new consumer of the replicated stream alone, if its name also reads the nodes' own streams.
@@ -359,8 +359,8 @@ impl DurableConsumers {
             return Answer::Differs;
         };
         let new = Consumer { is_shared: true, ..new };
-        let plain = self.ids.get(&(position.kind, true, position.name.as_str().into()));
-        if known.is_none() && plain.is_some_and(|id| self.consumers[id].filter != new.filter) {
+        let plain = self.id_of(position.kind, true, &position.name);
+        if known.is_none() && plain.is_some_and(|id| self.consumers[&id].filter != new.filter) {
             return Answer::Differs;
         }
         let (id, new) = match known {

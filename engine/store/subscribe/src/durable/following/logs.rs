@@ -110,7 +110,7 @@ impl DurableConsumers {
         if !self.consumers[&id].is_shared && (current.is_empty() || !others.is_empty()) {
             self.make_follower(id, follower);
             for (view, next) in others {
-                self.set_part(id, self.starting_at(id, &view.stream, *next, streams), streams);
+                self.start_part(id, &view.stream, *next, streams);
             }
         }
         if let Some(stream) = leased_stream {
@@ -145,7 +145,7 @@ impl DurableConsumers {
         let id = self.local_id(&options.name)?;
         let mut part = saved(&self.consumers[&self.part_in(id, streams.replicated_name()?)?]);
         part.epoch = streams.named(&part.stream)?.last_epoch();
-        let is_new = !self.ids.contains_key(&(part.kind, true, options.name.as_str().into()));
+        let is_new = self.id_of(part.kind, true, &options.name).is_none();
         let owner = self.consumers[&id].owner.clone();
         Some(Consumer { is_shared: true, owner, ..restored(part, streams).ok().filter(|_| is_new)? })
     }

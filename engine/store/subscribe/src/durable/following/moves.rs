@@ -14,7 +14,8 @@ use eventstream_storage::{StorageError, TopicFilter};
 use serde::{Deserialize, Serialize};
 
 use super::super::consumer::{Consumer, restored, saved};
-use super::super::{DurableConsumers, NameKind, Saved};
+use super::super::owners::KINDS;
+use super::super::{DurableConsumers, Saved};
 use super::{Follower, Following, Timeline};
 use crate::reading::Streams;
 use crate::routing::{MovedTopics, Routing, SavedFilter, Selection, StreamTag};
@@ -202,9 +203,9 @@ impl DurableConsumers {
     fn restore_follower(&mut self, follower: Follower, parts: Vec<Saved>, streams: &Streams) {
         let mut parts = parts.into_iter();
         let Some(first) = parts.next() else { return };
-        let other_kinds = [NameKind::Group, NameKind::Durable].into_iter().filter(|_| follower.is_edited);
+        let other_kinds = KINDS.into_iter().filter(|_| follower.is_edited);
         let mut kinds = std::iter::once(first.kind).chain(other_kinds);
-        let Some(&id) = kinds.find_map(|kind| self.ids.get(&(kind, false, first.name.as_str().into()))) else { return };
+        let Some(id) = kinds.find_map(|kind| self.id_of(kind, false, &first.name)) else { return };
         // An older version may have deleted the consumer, and reused its name.
         let Consumer { stream, filter, .. } = &self.consumers[&id];
         if *stream == first.stream && (follower.is_edited || filter.as_str() == first.filter) {
@@ -253,10 +254,10 @@ impl DurableConsumers {
         (self.next_id, *is_dirty) = (self.next_id + 1, true);
     }
 
-    /// Returns the saved form of a consumer like `id` that starts at `next` in `stream`.
-    pub(super) fn starting_at(&self, id: u32, stream: &str, next: u64, streams: &Streams) -> Saved {
+    /// Like [`set_part`](Self::set_part), for a part that starts at `next` in `stream`.
+    pub(super) fn start_part(&mut self, id: u32, stream: &str, next: u64, streams: &Streams) {
         let epoch = streams.named(stream).map_or(0, |view| view.last_epoch());
-        saved(&self.consumers[&id]).at(stream.to_owned(), epoch, next)
+        self.set_part(id, saved(&self.consumers[&id]).at(stream.to_owned(), epoch, next), streams);
     }
 
     fn extend_follower(&mut self, id: u32, previous: &Layout, uncertain: &[&str], streams: &Streams) {
@@ -272,11 +273,7 @@ impl DurableConsumers {
         for stream in current.iter().chain(uncertain).copied().chain(outdated) {
             if self.part_in(id, stream).is_none() || outdated == Some(stream) {
                 tracing::info!(target: LOG_TARGET, name = %self.consumers[&id].name, stream, "a subscription follows its topics to a stream");
-                self.set_part(
-                    id,
-                    self.starting_at(id, stream, previous.next_offset(stream, streams), streams),
-                    streams,
-                );
+                self.start_part(id, stream, previous.next_offset(stream, streams), streams);
             }
         }
         let leased = replicated.filter(|name| spans_logs && self.part_in(id, name).is_some());
@@ -335,14 +332,14 @@ impl DurableConsumers {
         }
         let parts = |follower: &Follower| follower.parts.iter().map(|id| saved(&self.consumers[id])).collect();
         let followers = Vec::from_iter(followers.values().map(|follower| (follower.clone(), parts(follower))));
-        let (layout, history, tags) = (layout.clone(), history.clone(), tags.clone());
-        store.write_moves(&FILE.encode(&MovesFile {
-            layout,
-            history,
-            tags,
+        let file = MovesFile {
+            layout: layout.clone(),
+            history: history.clone(),
+            tags: tags.clone(),
             followers,
             timelines: timelines.clone(),
-        }))?;
+        };
+        store.write_moves(&FILE.encode(&file))?;
         *is_dirty = false;
         Ok(())
     }

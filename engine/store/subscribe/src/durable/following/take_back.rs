@@ -57,7 +57,7 @@ impl DurableConsumers {
     /// Makes the requested consumer a local one if it is replicated, but some of its topics no longer are.
     pub(in super::super) fn take_back(&mut self, joining: &Joining<'_>, now: Nanos) -> Result<(), Refusal> {
         let Joining { asked, options, streams, .. } = joining;
-        let local = self.ids.get(&(joining.kind(), false, options.name.as_str().into())).copied();
+        let local = self.id_of(joining.kind(), false, &options.name);
         let may_receive = |id: u32| {
             let is_expected = self.following.followers.get(&id).is_some_and(|follower| follower.awaits_take_back);
             (is_expected || self.is_leader())
@@ -108,7 +108,7 @@ impl DurableConsumers {
         self.make_follower(id, Follower::default());
         for (stream, next) in &starts {
             if self.part_in(id, stream).is_none() {
-                self.set_part(id, self.starting_at(id, stream, *next, streams), streams);
+                self.start_part(id, stream, *next, streams);
             }
         }
         let end = streams.named(&shared.stream).map(|view| (view.stream.clone(), view.end_offset()));
@@ -136,11 +136,11 @@ impl DurableConsumers {
     }
 
     pub(in super::super) fn is_unused(&self, NameQuery { is_unused: (kind, name) }: NameQuery) -> bool {
-        self.is_leader() && !self.ids.contains_key(&(kind, true, name.into()))
+        self.is_leader() && self.id_of(kind, true, &name).is_none()
     }
 
     pub(in super::super) fn run_take_back(&mut self, request: &TakeBack) -> Result<Option<ReplicatedConsumer>, String> {
-        let id = self.ids.get(&(request.kind, true, request.name.as_str().into())).copied();
+        let id = self.id_of(request.kind, true, &request.name);
         let Some(id) = id.filter(|id| self.member_keys(*id).is_empty()) else { return Ok(None) };
         if request.deletes {
             return self.delete_by_id(id).map(|()| None);
