@@ -11,16 +11,19 @@ use super::frames::Refusal;
 use super::resume::ResumePositions;
 
 /// The position at which a subscription starts.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum StartFrom {
     Live,
     Earliest,
     /// The last record that matches the subscription.
     Latest,
+    #[serde(skip)]
     At {
         stream: String,
         position: Position,
     },
+    #[serde(skip)]
     Time(u64),
 }
 
@@ -158,17 +161,9 @@ enum KeyName {
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Start {
-    Word(Word),
+    Word(StartFrom),
     At(At),
     Time(Time),
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Word {
-    Live,
-    Earliest,
-    Latest,
 }
 
 #[derive(Deserialize)]
@@ -205,9 +200,8 @@ pub fn subscribe(payload: &[u8]) -> Result<Subscribe, Refused> {
         return Err(refuse("classes: must list at least one class".into()));
     }
     let from = match &wire.start {
-        None | Some(Start::Word(Word::Live)) => StartFrom::Live,
-        Some(Start::Word(Word::Earliest)) => StartFrom::Earliest,
-        Some(Start::Word(Word::Latest)) => StartFrom::Latest,
+        None => StartFrom::Live,
+        Some(Start::Word(word)) => word.clone(),
         Some(Start::At(At { epoch, offset, stream })) => {
             let stream = stream.as_ref().or(wire.stream.as_ref());
             let stream = stream.cloned().unwrap_or_else(|| eventstream_storage::DEFAULT_STREAM.to_owned());
@@ -248,25 +242,20 @@ fn kept(wire: &Wire) -> Result<Option<ConsumerOptions>, String> {
     if wire.bridge.as_ref().is_some_and(|claim| !wire.runs || (claim.replicated.is_some() && wire.stream.is_some())) {
         return Err("`bridge` requires `runs`, and its `replicated` cannot be combined with `stream`".into());
     }
+    let has_group_keys = wire.ack_wait_ms.is_some() || wire.max_deliveries.is_some() || wire.key.is_some();
     let (name, is_group) = match (&wire.durable, &wire.group) {
         (Some(_), Some(_)) => return Err("`durable` and `group` cannot be combined".into()),
         (Some(name), None) => (name, false),
         (None, Some(name)) => (name, true),
         (None, None) if wire.runs => return Err("`runs` requires a durable subscription or a group".into()),
-        (None, None) => {
-            let alone = wire.max_in_flight.is_some() || wire.ack_wait_ms.is_some() || wire.max_deliveries.is_some();
-            return match wire.key.is_some() || alone {
-                true => {
-                    Err("`max_in_flight`, `ack_wait_ms`, `max_deliveries` and `key` require a durable subscription or \
-                     a group"
-                        .into())
-                }
-                false => Ok(None),
-            };
+        (None, None) if has_group_keys || wire.max_in_flight.is_some() => {
+            let keys = "`max_in_flight`, `ack_wait_ms`, `max_deliveries` and `key`";
+            return Err(format!("{keys} require a durable subscription or a group"));
         }
+        (None, None) => return Ok(None),
     };
     eventstream_protocol::check_durable_name(name).map_err(|rule| format!("a name must consist of {rule}"))?;
-    if !is_group && (wire.ack_wait_ms.is_some() || wire.max_deliveries.is_some() || wire.key.is_some()) {
+    if !is_group && has_group_keys {
         return Err("`ack_wait_ms`, `max_deliveries` and `key` apply only to groups".into());
     }
     let within = |key: &str, value: Option<u32>, default: u32, range: std::ops::RangeInclusive<u32>| match value {
