@@ -64,11 +64,7 @@ pub(super) const CALLER_FEATURE: &str = "caller";
 
 pub(super) const HELLO: &[u8] = control::HELLO.as_bytes();
 const CALLER: &[u8] = control::CALLER.as_bytes();
-/// Protocol topics that are not supported as requests. If access control is enabled, [`gate`](super::gate) handles
-/// `$esc/auth` first.
-const UNSUPPORTED: [&[u8]; 2] = [AUTH, control::ACK.as_bytes()];
-/// The subscription requests that have a JSON payload.
-const SUBSCRIPTION: [&[u8]; 7] = [SUBSCRIBE, UNSUBSCRIBE, COUNT, REJECT, RETRY, WORKING, SEARCH];
+const ACK: &[u8] = control::ACK.as_bytes();
 
 /// An error response to a malformed stream or a refused request.
 #[derive(Debug)]
@@ -163,46 +159,31 @@ pub(super) enum Request {
 }
 
 pub(super) fn request(topic: &[u8], payload: &[u8]) -> Request {
-    match topic {
+    request_begun(topic, payload.len()).unwrap_or_else(|| match topic {
         HELLO => hello(payload).map_or_else(Request::Bad, Request::Hello),
         CALLER => parse(CALLER, payload).map_or_else(Request::Bad, Request::Caller),
-        topic if UNSUPPORTED.contains(&topic) => Request::Unsupported,
-        topic if SUBSCRIPTION.contains(&topic) && payload.len() > payload_bytes_max(topic) => {
-            Request::Bad(payload_too_long(topic))
-        }
-        topic => client_request::read(topic, payload).map_or(Request::Unknown, Request::Subscription),
-    }
+        _ => client_request::read(topic, payload).map_or(Request::Unsupported, Request::Subscription),
+    })
 }
 
-/// Checks a request whose payload has not fully arrived. Returns an error if the request is already known to be
+/// Checks a request whose payload may not have fully arrived. Returns an error if the request is already known to be
 /// invalid, and `None` otherwise.
 pub(super) fn request_begun(topic: &[u8], payload_bytes: usize) -> Option<Request> {
-    match topic {
-        topic if topic == HELLO || topic == CALLER || SUBSCRIPTION.contains(&topic) => {
-            (payload_bytes > payload_bytes_max(topic)).then(|| Request::Bad(payload_too_long(topic)))
-        }
-        topic if topic == DONE || UNSUPPORTED.contains(&topic) => None,
-        _ => Some(Request::Unknown),
-    }
-}
-
-fn payload_bytes_max(topic: &[u8]) -> usize {
-    match topic {
+    let bytes_max = match topic {
+        HELLO | CALLER | UNSUBSCRIBE | COUNT | REJECT | RETRY | WORKING => PAYLOAD_BYTES_MAX,
         SUBSCRIBE => SUBSCRIBE_BYTES_MAX,
         // The data thread only copies it.
         SEARCH => SEARCH_BYTES_MAX,
-        _ => PAYLOAD_BYTES_MAX,
-    }
-}
-
-fn payload_too_long(topic: &[u8]) -> String {
-    format!("the payload of {} exceeds {} bytes", String::from_utf8_lossy(topic), payload_bytes_max(topic))
+        DONE => return None,
+        // These are not supported as requests. If access control is enabled, the gate handles `$esc/auth` first.
+        AUTH | ACK => return None,
+        _ => return Some(Request::Unknown),
+    };
+    let too_long = || Request::Bad(format!("the payload of {} exceeds {bytes_max} bytes", topic.escape_ascii()));
+    (payload_bytes > bytes_max).then(too_long)
 }
 
 fn parse<'a, T: Deserialize<'a>>(topic: &[u8], payload: &'a [u8]) -> Result<T, String> {
-    if payload.len() > PAYLOAD_BYTES_MAX {
-        return Err(payload_too_long(topic));
-    }
     let invalid = |error: serde_json::Error| format!("{}: {}", topic.escape_ascii(), sanitize(&error.to_string()));
     serde_json::from_slice(payload).map_err(invalid)
 }
