@@ -121,9 +121,7 @@ impl TcpBackend {
     /// Sends a refusal and closes the socket immediately. A reset may discard the refusal before the client reads it.
     #[cold]
     fn refuse_at_once(&self, socket: &OwnedFd) {
-        let mut frame = Vec::new();
-        self.refusal().encode(&mut frame, true);
-        let _ = rustix::net::send(socket, &frame, SendFlags::NOSIGNAL | SendFlags::DONTWAIT);
+        let _ = rustix::net::send(socket, &self.refusal().to_frame(true), SendFlags::NOSIGNAL | SendFlags::DONTWAIT);
         let _ = rustix::net::shutdown(socket, Shutdown::Write);
     }
 }

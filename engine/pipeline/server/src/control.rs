@@ -14,7 +14,8 @@ use eventstream_protocol::{VERSION as PROTOCOL_VERSION, control};
 use eventstream_subscribe::client_request::{
     self, COUNT, ClientRequest, DONE, Notices, REJECT, RETRY, SEARCH, SEARCH_BYTES_MAX, SUBSCRIBE, UNSUBSCRIBE, WORKING,
 };
-use eventstream_subscribe::frames;
+pub(super) use eventstream_subscribe::frames::ok as append_ok;
+use eventstream_subscribe::frames::{self, Refusal};
 use eventstream_subscribe::request::Refused;
 use serde::{Deserialize, Serialize};
 
@@ -84,21 +85,14 @@ impl Fault {
 
     /// Appends the `$esc/error` frame.
     pub(super) fn encode(&self, out: &mut Vec<u8>, fatal: bool) {
-        #[derive(Serialize)]
-        struct Payload<'a> {
-            code: &'a str,
-            message: &'a str,
-            at_byte: u64,
-            sub: Option<u32>,
-            fatal: bool,
-        }
-        let payload = Payload { code: self.code, message: &self.message, at_byte: self.at_byte, sub: None, fatal };
-        frames::control(out, control::ERROR.as_bytes(), &payload);
+        frames::error(out, None, &Refusal::new(self.code, &self.message), self.at_byte, fatal);
     }
-}
 
-pub(super) fn append_ok(out: &mut Vec<u8>, payload: &impl Serialize) {
-    frames::control(out, control::OK.as_bytes(), payload);
+    pub(super) fn to_frame(&self, fatal: bool) -> Vec<u8> {
+        let mut frame = Vec::new();
+        self.encode(&mut frame, fatal);
+        frame
+    }
 }
 
 /// The response to `$esc/hello`, which is the same for all connections.

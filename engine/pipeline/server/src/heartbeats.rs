@@ -9,7 +9,6 @@
 //!   be logged twice.
 
 use std::collections::VecDeque;
-use std::os::fd::AsFd;
 use std::time::Duration;
 
 use eventstream_core::frame::{FrameHeader, Priority, encode};
@@ -103,10 +102,7 @@ impl TcpBackend {
 /// network is down.
 fn may_have_failed_over(connection: &Connection, late_ns: Nanos) -> bool {
     let is_subscriber = connection.write_lock.is_some();
-    let is_cut_off = || {
-        let tcp = connection.origin.as_ref().map_or(connection.socket.as_fd(), AsFd::as_fd);
-        since_last_ack(&tcp).is_some_and(|silence| silence >= CLIENT_TIMEOUT)
-    };
+    let is_cut_off = || since_last_ack(&connection.tcp_socket()).is_some_and(|silence| silence >= CLIENT_TIMEOUT);
     let has_backlog = connection.readable || connection.has_pending();
     !is_subscriber && (Duration::from_nanos(late_ns + INTERVAL_NS) >= CLIENT_TIMEOUT || (has_backlog && is_cut_off()))
 }

@@ -73,7 +73,6 @@ use rustix::event::{Timespec, epoll};
 use rustix::net::sockopt;
 
 pub use self::acks::AckInlet;
-use self::control::Fault;
 pub use self::handover::{Accepted, Handover, RelayedPort};
 use self::heartbeats::Heartbeats;
 use self::inputs::Inbox;
@@ -193,13 +192,6 @@ fn prepare(client: &impl AsFd) {
     let _ = sockopt::set_tcp_keepidle(client, KEEPALIVE_AFTER);
     let _ = sockopt::set_tcp_keepintvl(client, KEEPALIVE_EVERY);
     let _ = sockopt::set_tcp_keepcnt(client, KEEPALIVE_TRIES);
-}
-
-/// Encodes the error frame for a client that is refused before it reaches a TCP agent.
-pub fn refusal(code: &'static str, message: String) -> Vec<u8> {
-    let mut frame = Vec::new();
-    Fault { code, message, at_byte: 0 }.encode(&mut frame, true);
-    frame
 }
 
 /// The ingest backend that reads from all connections of one listener.

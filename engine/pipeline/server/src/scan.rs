@@ -297,6 +297,7 @@ fn control(
         counters.add(Counter::TCP_FRAMES_CONTROL, 1);
         return fault.map(Stop::Fatal);
     }
+    let unsupported = || format!("{} is not supported", view.topic());
     match request(view.topic_bytes(), view.payload()) {
         parsed @ (Request::Unknown | Request::Bad(_)) => {
             return refuse(parsed, view, frame_at, counters).map(Stop::Fatal);
@@ -329,16 +330,11 @@ fn control(
                         "the engine is shutting down or has run out of file descriptors; try again".to_owned();
                     respond_with_error(connection, "busy", message, frame_at);
                 }
-                None => respond_with_error(
-                    connection,
-                    "unsupported",
-                    format!("{} is not supported", view.topic()),
-                    frame_at,
-                ),
+                None => respond_with_error(connection, "unsupported", unsupported(), frame_at),
             }
         }
         Request::Caller(_) | Request::Unsupported => {
-            respond_with_error(connection, "unsupported", format!("{} is not supported", view.topic()), frame_at);
+            respond_with_error(connection, "unsupported", unsupported(), frame_at)
         }
     }
     counters.add(Counter::TCP_FRAMES_FOUND, 1);

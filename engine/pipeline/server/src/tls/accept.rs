@@ -21,7 +21,8 @@ use super::client::Client;
 use super::refusals::Refused;
 use super::relay::Relay;
 use super::{RelayHandle, Stage, TlsContext};
-use crate::{self as tcp, Accepted, Admission, Handover};
+use crate::control::Fault;
+use crate::{Accepted, Admission, Handover};
 
 const LOG_TARGET: &str = "eventstream::tls::accept";
 
@@ -52,7 +53,7 @@ impl Server for Handover {
     }
 
     fn tls_required() -> Vec<u8> {
-        tcp::refusal("tls_required", "this port requires TLS".to_owned())
+        Fault { code: "tls_required", message: "this port requires TLS".to_owned(), at_byte: 0 }.to_frame(true)
     }
 }
 
