@@ -7,15 +7,15 @@
 //!
 //! An eventfd replaces the listening socket in the agent's epoll set, so ports that are not relayed have no extra cost.
 
-use std::net::TcpListener;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use eventstream_core::tcp_info::TcpOrigin;
 use rustix::event::{EventfdFlags, epoll, eventfd};
 
-use super::{Admission, LISTENER, TcpBackend};
+use super::tls::Port;
+use super::{LISTENER, TcpBackend};
 
 /// Maximum number of connections that may be queued for the agent.
 const WAITING_MAX: usize = 1024;
@@ -46,23 +46,12 @@ impl Handover {
 }
 
 /// A listening port whose connections are accepted by another thread.
-pub struct RelayedPort {
-    pub listener: TcpListener,
-    /// If present, the flag that must be set before any clients are accepted.
-    pub admission: Option<Admission>,
-    pub to: Handover,
-}
+pub type RelayedPort = Port<Handover>;
 
 /// The TCP agent's end of a [`Handover`].
 pub(super) struct Inlet {
     pub(super) waiting: Receiver<Accepted>,
     pub(super) announcement: Arc<OwnedFd>,
-}
-
-fn channel() -> rustix::io::Result<(Handover, Inlet)> {
-    let announcement = Arc::new(eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?);
-    let (sender, waiting) = sync_channel(WAITING_MAX);
-    Ok((Handover { waiting: sender, announcement: announcement.clone() }, Inlet { waiting, announcement }))
 }
 
 impl TcpBackend {
@@ -72,11 +61,12 @@ impl TcpBackend {
         let again = || format!("TCP port {} is already relayed or is closed", self.local_port);
         let listener = self.listener.take().ok_or_else(again)?;
         epoll::delete(&self.epoll, &listener).map_err(failed)?;
-        let (to, inlet) = channel().map_err(failed)?;
+        let announcement = Arc::new(eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC).map_err(failed)?);
+        let (sender, waiting) = sync_channel(WAITING_MAX);
+        let to = Handover { waiting: sender, announcement: announcement.clone() };
         let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
-        epoll::add(&self.epoll, inlet.announcement.as_fd(), epoll::EventData::new_u64(LISTENER), flags)
-            .map_err(failed)?;
-        let (listener, socket, admission) = listener.relayed(inlet).ok_or_else(again)?;
+        epoll::add(&self.epoll, &announcement, epoll::EventData::new_u64(LISTENER), flags).map_err(failed)?;
+        let (listener, socket, admission) = listener.relayed(Inlet { waiting, announcement }).ok_or_else(again)?;
         self.listener = Some(listener);
         Ok((self, RelayedPort { listener: socket.into(), admission, to }))
     }

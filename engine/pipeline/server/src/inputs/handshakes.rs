@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 
@@ -139,7 +139,7 @@ impl Handshakes {
     /// Starts the PROXY and TLS handshakes for a connection from `peer`.
     pub(super) fn start(&self, socket: OwnedFd, peer: SocketAddr, header: Vec<u8>, entry: InputEntry, ticket: Ticket) {
         // Relaxed: the count guards no data.
-        let turn = self.0.started_count.fetch_add(1, Ordering::Relaxed);
+        let turn = self.0.started_count.fetch_add(1, Relaxed);
         let Some(runtime) = self.0.runtimes.get().map(|runtimes| &runtimes[turn % runtimes.len()]) else {
             return entry.refuse_connection(peer.into(), Refusal::TooManyConnections);
         };
@@ -173,10 +173,8 @@ async fn handshake(socket: OwnedFd, mut header_bytes: Vec<u8>, mut sender: Sende
         // A reload has just removed the input's TLS settings.
         (Some(_), None) => sender.count_refusal(),
         (None, _) => {
-            if !socket
-                .into_std()
-                .is_ok_and(|socket| sender.deliver(Accepted { socket: socket.into(), origin: None }, None))
-            {
+            let accepted = socket.into_std().map(|socket| Accepted { socket: socket.into(), origin: None });
+            if !accepted.is_ok_and(|accepted| sender.deliver(accepted, None)) {
                 sender.count_refusal();
             }
         }
@@ -247,9 +245,5 @@ impl Server for TlsSender {
             self.sender.count_refusal();
         }
         is_refusal
-    }
-
-    fn relay_handle(&self) -> Option<RelayHandle> {
-        Some(self.relay.clone())
     }
 }

@@ -1,8 +1,9 @@
 //! Carries connections from the handshake thread back to the agent that accepted them.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use eventstream_core::runtime::lock;
 use eventstream_handover::connections::{PassedConnection, WantedConnections};
 use eventstream_ingest::Changes;
 use rustix::event::{EventfdFlags, eventfd};
@@ -18,12 +19,6 @@ struct Queue {
     /// The connections that should stop waiting for their PROXY header, because the next run continues them.
     wanted: watch::Sender<WantedConnections>,
     recalled: Changes<PassedConnection>,
-}
-
-impl Queue {
-    fn lock(&self) -> MutexGuard<'_, Option<Vec<InputConnection>>> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// The TCP agent's end of the queue.
@@ -58,12 +53,12 @@ impl Inbox {
     }
 
     pub(super) fn take(&self) -> Vec<InputConnection> {
-        self.0.lock().as_mut().map(std::mem::take).unwrap_or_default()
+        lock(&self.0.connections).as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Closes the inbox and returns the remaining connections. Later deliveries are refused.
     pub(super) fn close(self) -> Vec<InputConnection> {
-        self.0.lock().take().unwrap_or_default()
+        lock(&self.0.connections).take().unwrap_or_default()
     }
 }
 
@@ -86,7 +81,7 @@ impl Ticket {
 
     /// Queues a connection for the agent. Returns `false` if the inbox is closed.
     pub(super) fn deliver(&self, connection: InputConnection) -> bool {
-        let is_open = self.0.lock().as_mut().map(|connections| connections.push(connection)).is_some();
+        let is_open = lock(&self.0.connections).as_mut().map(|connections| connections.push(connection)).is_some();
         // Ignore EAGAIN: an eventfd whose counter is full is already readable.
         let _ = rustix::io::write(&self.0.signal, &1u64.to_ne_bytes());
         is_open

@@ -41,10 +41,6 @@ pub trait Server: Send + Sync + 'static {
     fn note_refusal(&self, _why: &Refused) -> bool {
         true
     }
-    /// Returns the handle through which the relay reports how the connection closed, if the server needs that.
-    fn relay_handle(&self) -> Option<RelayHandle> {
-        None
-    }
 }
 
 impl Server for Handover {
@@ -135,7 +131,7 @@ async fn accept<S: Server + Clone>(
             accepted = listener.accept() => match accepted {
                 Ok((socket, client)) => {
                     let evicted = unfinished.add(shared);
-                    clients.spawn(serve_client(socket, client, shared.clone(), to.clone(), stage.clone(), evicted));
+                    clients.spawn(serve_client(socket, client, shared.clone(), to.clone(), None, stage.clone(), evicted));
                 }
                 // The error affects either one connection or the whole process. In the latter case, clients wait in the
                 // backlog.
@@ -146,12 +142,14 @@ async fn accept<S: Server + Clone>(
     }
 }
 
-/// Performs one client's handshake, unless it is evicted first, and then relays its connection.
+/// Performs one client's handshake, unless it is evicted first, and then relays its connection. The relay reports
+/// through `handle` how the connection closed.
 pub(super) async fn serve_client<S: Server>(
     socket: TcpStream,
     address: SocketAddr,
     shared: Arc<TlsContext>,
     to: S,
+    handle: Option<RelayHandle>,
     mut stage: watch::Receiver<Stage>,
     mut evicted: oneshot::Receiver<()>,
 ) {
@@ -188,7 +186,6 @@ pub(super) async fn serve_client<S: Server>(
         return;
     }
     drop(evicted);
-    let handle = to.relay_handle();
     // A reload checks only the handshakes that are complete, so this one is recorded before the settings are read.
     if let Some(negotiated) = handle.as_ref().map(|handle| handle.set_negotiated(&client.tls))
         && let current = shared.settings.load_full()

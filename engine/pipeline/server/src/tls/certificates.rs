@@ -50,17 +50,17 @@ impl TlsStatus {
     }
 }
 
-/// The settings for TLS handshakes on one port.
-pub struct Settings {
-    pub server: Arc<ServerConfig>,
-    pub handshake_timeout: Duration,
-    pub max_handshakes: usize,
-    pub status: TlsStatus,
+/// The loaded settings for TLS handshakes on one port.
+pub struct Prepared {
+    pub(super) server: Arc<ServerConfig>,
+    pub(super) handshake_timeout: Duration,
+    pub(super) max_handshakes: usize,
+    pub(super) status: TlsStatus,
     /// The verifier for client certificates, if they are required.
     verifier: Option<Arc<dyn ClientCertVerifier>>,
-    pub min_version: TlsVersion,
+    pub(super) min_version: TlsVersion,
     /// Name of the configuration section that these settings came from.
-    pub section: String,
+    pub(super) section: String,
 }
 
 /// The negotiated TLS version and the client's certificate chain. They determine whether a connection is acceptable.
@@ -71,9 +71,40 @@ pub struct Negotiated {
     pub chain: Vec<CertificateDer<'static>>,
 }
 
-impl Settings {
+impl Prepared {
+    /// Loads the certificate files of a TLS section. The error names the configuration key and its location, the file,
+    /// and the problem.
+    pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Self, String> {
+        Self::load_with(tls, section, places, Tolerance::Nothing)
+    }
+
+    /// Like [`load`](Self::load), but accepts some faults.
+    pub fn load_with(tls: &Tls, section: &str, places: &Places, tolerance: Tolerance) -> Result<Self, String> {
+        let (server, verifier, status) = match read(tls, section, places, tolerance) {
+            Err(error) if tolerance == Tolerance::Files => {
+                let status = TlsStatus { failure: Some(error), ..TlsStatus::default() };
+                (refusing_config().map_err(|error| error.to_string())?, None, status)
+            }
+            read => read?,
+        };
+        Ok(Self {
+            server: Arc::new(server),
+            handshake_timeout: tls.handshake_timeout,
+            max_handshakes: tls.max_handshakes as usize,
+            status,
+            verifier,
+            min_version: tls.min_version,
+            section: section.to_owned(),
+        })
+    }
+
+    /// Returns the reason why these settings refuse every handshake, if they do.
+    pub fn failure(&self) -> Option<&str> {
+        self.status.failure.as_deref()
+    }
+
     /// Returns whether these settings would accept a new handshake with the same negotiated parameters.
-    pub fn accepts(&self, Negotiated { version, chain }: &Negotiated) -> bool {
+    pub(super) fn accepts(&self, Negotiated { version, chain }: &Negotiated) -> bool {
         let is_trusted = |verifier: &Arc<dyn ClientCertVerifier>| {
             chain
                 .split_first()
@@ -83,7 +114,7 @@ impl Settings {
             && self.verifier.as_ref().is_none_or(is_trusted)
     }
 
-    pub fn announce(&self) {
+    pub(super) fn announce(&self) {
         if self.status.failure.is_some() {
             return;
         }
@@ -112,27 +143,6 @@ impl Settings {
             );
         }
     }
-}
-
-/// Loads the certificate files of a TLS section. The error names the configuration key and its location, the file, and
-/// the problem.
-pub fn load(tls: &Tls, section: &str, places: &Places, tolerance: Tolerance) -> Result<Settings, String> {
-    let (server, verifier, status) = match read(tls, section, places, tolerance) {
-        Err(error) if tolerance == Tolerance::Files => {
-            let status = TlsStatus { failure: Some(error), ..TlsStatus::default() };
-            (refusing_config().map_err(|error| error.to_string())?, None, status)
-        }
-        read => read?,
-    };
-    Ok(Settings {
-        server: Arc::new(server),
-        handshake_timeout: tls.handshake_timeout,
-        max_handshakes: tls.max_handshakes as usize,
-        status,
-        verifier,
-        min_version: tls.min_version,
-        section: section.to_owned(),
-    })
 }
 
 type Contents = (ServerConfig, Option<Arc<dyn ClientCertVerifier>>, TlsStatus);

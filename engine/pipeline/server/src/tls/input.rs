@@ -3,8 +3,9 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
+use eventstream_core::runtime::lock;
 use eventstream_ingest::framing::stream::Relayed;
 use eventstream_metrics::Counters;
 use tokio::net::TcpStream;
@@ -31,7 +32,7 @@ impl InputTls {
     pub fn reload(&self, settings: Prepared) {
         self.shared.reload(without_tickets(settings));
         let settings = self.shared.settings.load();
-        let relays: Vec<_> = self.relays().iter().filter_map(Weak::upgrade).collect();
+        let relays: Vec<_> = lock(&self.relays).iter().filter_map(Weak::upgrade).collect();
         // A handshake in progress is checked when it ends. With TLS 1.3, its sender may already have sent messages.
         let is_refused = |relay: &Arc<RelayState>| relay.negotiated.get().is_some_and(|done| !settings.accepts(done));
         relays.into_iter().filter(is_refused).for_each(|relay| RelayHandle(relay).stop());
@@ -42,10 +43,6 @@ impl InputTls {
         self.shared.settings.load().status.clone()
     }
 
-    fn relays(&self) -> MutexGuard<'_, Vec<Weak<RelayState>>> {
-        self.relays.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Performs the handshake, passes the connection to the server that `to` returns, and relays data until the
     /// connection closes.
     pub async fn serve<S: Server>(&self, socket: TcpStream, address: SocketAddr, to: impl FnOnce(RelayHandle) -> S) {
@@ -53,11 +50,12 @@ impl InputTls {
         let relay = Arc::new(RelayState { stage, negotiated: OnceLock::new(), is_closed_normally: false.into() });
         self.add(&relay);
         let evicted = self.unfinished.add(&self.shared);
-        serve_client(socket, address, self.shared.clone(), to(RelayHandle(relay)), watched, evicted).await;
+        let handle = RelayHandle(relay);
+        serve_client(socket, address, self.shared.clone(), to(handle.clone()), Some(handle), watched, evicted).await;
     }
 
     fn add(&self, relay: &Arc<RelayState>) {
-        let mut relays = self.relays();
+        let mut relays = lock(&self.relays);
         // Prune only when the list is about to grow, so that the amortized cost per connection is constant.
         if relays.len() == relays.capacity() {
             relays.retain(|relay| relay.strong_count() > 0);
@@ -71,7 +69,7 @@ impl InputTls {
 /// Disables TLS 1.3 session tickets, because senders never read. If a sender closes its socket with an unread ticket in
 /// it, its kernel resets the connection and discards any unsent messages.
 fn without_tickets(mut settings: Prepared) -> Prepared {
-    Arc::make_mut(&mut settings.0.server).send_tls13_tickets = 0;
+    Arc::make_mut(&mut settings.server).send_tls13_tickets = 0;
     settings
 }
 

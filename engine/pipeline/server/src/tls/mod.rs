@@ -28,12 +28,10 @@ use std::time::{Duration, Instant};
 
 pub use accept::{Port, Server};
 use arc_swap::ArcSwap;
-use certificates::Settings;
-pub use certificates::{TlsStatus, Tolerance};
-use eventstream_config::{Places, Tls};
+pub use certificates::{Prepared, TlsStatus, Tolerance};
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_core::runtime::{confine, lock};
-use eventstream_metrics::{CounterBlock, Counters};
+use eventstream_metrics::{Counter, CounterBlock, Counters};
 pub(crate) use input::{InputTls, RelayHandle};
 use refusals::RefusalLog;
 pub(crate) use refusals::Refused;
@@ -56,7 +54,7 @@ enum Stage {
 
 /// The settings, counters and refusal log that all TLS tasks share.
 struct TlsContext {
-    settings: ArcSwap<Settings>,
+    settings: ArcSwap<Prepared>,
     counters: Arc<Mutex<Counters>>,
     refusals: RefusalLog,
 }
@@ -68,35 +66,21 @@ pub struct TlsThreads {
     local: Option<Handover>,
 }
 
-/// TLS settings that have been loaded and are ready to be applied.
-pub struct Prepared(Settings);
-
-impl Prepared {
-    /// Loads the certificates of a configuration section. The error names the file and the configuration key.
-    pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Self, String> {
-        Self::load_with(tls, section, places, Tolerance::Nothing)
-    }
-
-    /// Like [`load`](Self::load), but accepts some faults.
-    pub fn load_with(tls: &Tls, section: &str, places: &Places, tolerance: Tolerance) -> Result<Self, String> {
-        certificates::load(tls, section, places, tolerance).map(Self)
-    }
-
-    /// Returns the reason why these settings refuse every handshake, if they do.
-    pub fn failure(&self) -> Option<&str> {
-        self.0.status.failure.as_deref()
-    }
-}
-
 impl TlsContext {
     fn new(settings: Prepared, counters: Arc<Mutex<Counters>>) -> Arc<Self> {
-        settings.0.announce();
-        Arc::new(Self { settings: ArcSwap::from_pointee(settings.0), counters, refusals: RefusalLog::default() })
+        settings.announce();
+        Arc::new(Self { settings: ArcSwap::from_pointee(settings), counters, refusals: RefusalLog::default() })
     }
 
     fn reload(&self, settings: Prepared) {
-        settings.0.announce();
-        self.settings.store(Arc::new(settings.0));
+        settings.announce();
+        self.settings.store(Arc::new(settings));
+    }
+
+    fn count(&self, counter: Counter) {
+        let mut counters = lock(&self.counters);
+        counters.add(counter, 1);
+        counters.flush();
     }
 }
 
@@ -141,8 +125,8 @@ impl TlsThreads {
     pub fn start(ports: Vec<RelayedPort>, settings: Prepared, cpus: &[u32]) -> Result<Self, String> {
         let local = ports.first().map(|port| port.to.clone());
         let mut started = Self { tasks: TlsTasks::new(settings), threads: Vec::new(), local };
-        for (index, RelayedPort { listener, admission, to }) in ports.into_iter().enumerate() {
-            let served = started.tasks.accept(Port { listener, admission, to });
+        for (index, port) in ports.into_iter().enumerate() {
+            let served = started.tasks.accept(port);
             started.threads.push(spawn_thread(&format!("tls-{index}"), cpus, served)?.1);
         }
         Ok(started)
@@ -199,13 +183,5 @@ pub(crate) fn spawn_thread(
 impl Drop for TlsThreads {
     fn drop(&mut self) {
         self.end(Duration::ZERO);
-    }
-}
-
-impl TlsContext {
-    fn count(&self, counter: eventstream_metrics::Counter) {
-        let mut counters = lock(&self.counters);
-        counters.add(counter, 1);
-        counters.flush();
     }
 }

@@ -8,7 +8,7 @@ use eventstream_net::tls::Terms;
 use eventstream_text::throttle::Throttle;
 use rustls::Error;
 
-use super::certificates::Settings;
+use super::certificates::Prepared;
 
 const LOG_TARGET: &str = "eventstream::tls::troubles";
 
@@ -38,7 +38,7 @@ pub(crate) struct RefusalLog([Throttle<60>; 3]);
 
 impl RefusalLog {
     /// Logs a refusal, unless one of the same kind was logged within the last minute.
-    pub fn log(&self, client: SocketAddr, refused: &Refused, settings: &Settings) {
+    pub fn log(&self, client: SocketAddr, refused: &Refused, settings: &Prepared) {
         let section = &settings.section;
         let kind = match refused {
             Refused::Plain | Refused::Proxy => 0,
@@ -71,7 +71,7 @@ impl RefusalLog {
     }
 }
 
-fn reason(refused: &Refused, settings: &Settings) -> String {
+fn reason(refused: &Refused, settings: &Prepared) -> String {
     let section = &settings.section;
     match refused {
         Refused::TooSlow => {

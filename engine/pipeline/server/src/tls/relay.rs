@@ -12,7 +12,7 @@ use std::io::{self, ErrorKind, Write as _};
 
 use rustix::net::Shutdown;
 use tokio::io::Interest;
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio::sync::watch;
 
 use super::client::{Client, Received};
@@ -87,8 +87,8 @@ impl Relay {
             let client = interest(inbound == Wait::ForClient, outbound == Wait::ForClient);
             let engine = interest(outbound == Wait::ForEngine, inbound == Wait::ForEngine);
             tokio::select! {
-                () = client_ready(&self.client.socket, client) => {}
-                () = engine_ready(&self.engine, engine) => {}
+                () = ready(client, |interest| self.client.socket.ready(interest)) => {}
+                () = ready(engine, |interest| self.engine.ready(interest)) => {}
                 () = tokio::task::yield_now(), if inbound == Wait::ForTurn || outbound == Wait::ForTurn => {}
                 _ = stage.changed(), if !drains => {
                     drains = true;
@@ -170,18 +170,11 @@ fn interest(reads: bool, writes: bool) -> Option<Interest> {
     }
 }
 
-/// Waits until the socket is ready. Also returns if it has failed, in which case the next read or write reports the
+/// Waits until a socket is ready. Also returns if it has failed, in which case the next read or write reports the
 /// error.
-async fn client_ready(socket: &TcpStream, interest: Option<Interest>) {
+async fn ready<F: Future>(interest: Option<Interest>, wait: impl FnOnce(Interest) -> F) {
     match interest {
-        Some(interest) => _ = socket.ready(interest).await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn engine_ready(socket: &UnixStream, interest: Option<Interest>) {
-    match interest {
-        Some(interest) => _ = socket.ready(interest).await,
+        Some(interest) => _ = wait(interest).await,
         None => std::future::pending().await,
     }
 }
