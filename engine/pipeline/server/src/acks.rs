@@ -177,8 +177,7 @@ impl Acks {
 
     /// Returns how many more acks `connection` may request before it exceeds its share.
     pub(super) fn share_left(&self, connection: &ConnectionAcks) -> u64 {
-        let share = (self.entries.capacity() as u64 / SHARE).max(1);
-        share.saturating_sub(u64::from(connection.in_flight) + u64::from(connection.queued))
+        self.share().saturating_sub(u64::from(connection.in_flight) + u64::from(connection.queued))
     }
 
     pub(super) fn room_for(&self, connection: &ConnectionAcks) -> u64 {
@@ -192,14 +191,14 @@ impl Acks {
 
     /// Returns the replicated topics, and the number of additional acks that may be requested for them.
     pub(super) fn cluster_room<'t>(&self, topics: Option<&'t Topics>) -> Option<(&'t Topics, u64)> {
-        topics.map(|topics| (topics, self.cluster_share().saturating_sub(self.in_cluster)))
+        topics.map(|topics| (topics, self.share().saturating_sub(self.in_cluster)))
     }
 
     pub(super) fn is_cluster_full(&self) -> bool {
-        self.cluster_link.is_some() && self.in_cluster >= self.cluster_share()
+        self.cluster_link.is_some() && self.in_cluster >= self.share()
     }
 
-    fn cluster_share(&self) -> u64 {
+    fn share(&self) -> u64 {
         (self.entries.capacity() as u64 / SHARE).max(1)
     }
 

@@ -42,12 +42,21 @@ impl TcpBackend {
     pub(super) fn register(&mut self, Accepted { socket, origin }: Accepted) -> Result<Box<Connection>, OwnedFd> {
         let Some(key) = self.connections.next_key() else { return Err(socket) };
         let flags = epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::RDHUP | epoll::EventFlags::ET;
-        if epoll::add(&self.epoll, &socket, epoll::EventData::new_u64(key.raw()), flags).is_err() {
+        if epoll::add(&self.epoll, &socket, epoll::EventData::new_u64(key.0), flags).is_err() {
             return Err(socket);
         }
+        // Reserve now, so that the lists never allocate on the data path.
+        self.lists.reserve(self.connections.capacity());
         let mut connection = Box::new(Connection::new(socket, self.connections.numbering.number(key), self.now));
         connection.origin = origin;
         Ok(connection)
+    }
+
+    /// Like [`register`](Self::register), but closes the socket if a limit has been reached.
+    pub(super) fn register_within_limits(&mut self, accepted: Accepted) -> Option<Box<Connection>> {
+        let has_capacity = self.connections.len() < self.max_connections
+            && descriptors::may_keep(&accepted.socket, descriptors::Use::Client);
+        has_capacity.then(|| self.register(accepted).ok()).flatten()
     }
 
     /// Sets up a newly accepted client connection, or refuses it if a limit has been reached.
@@ -69,20 +78,17 @@ impl TcpBackend {
                 return self.refuse_at_once(&socket);
             }
         };
-        intake
-            .counters
-            .add(if refused { Counter::TCP_CONNECTIONS_REFUSED } else { Counter::TCP_CONNECTIONS_OPENED }, 1);
+        let counter = if refused { Counter::TCP_CONNECTIONS_REFUSED } else { Counter::TCP_CONNECTIONS_OPENED };
+        intake.counters.add(counter, 1);
         let is_relayed = self.listener.as_ref().is_some_and(Listener::is_relayed);
         // The relay always passes the client's connection, so one without an origin comes from this process.
         let is_own = is_relayed && connection.origin.is_none();
         self.guard(&mut connection, is_own);
         if refused {
             connection.refused = true;
-            self.reader.refuse(&mut connection, self.refusal(), self.now);
+            self.reader.end_with(&mut connection, intake, self.refusal(), self.now);
         }
         let is_closing = refused || !(is_own || self.admit_peer(&mut connection, intake));
-        // Reserve now, so that the lists never allocate on the data path.
-        self.lists.reserve(self.connections.capacity());
         if let Some(index) = self.connections.insert(connection) {
             if is_closing {
                 self.lists.push(List::Ready, index);

@@ -168,10 +168,7 @@ impl TcpBackend {
     fn resume_classes(&mut self) {
         self.reader.refresh_progress();
         for lane in Lane::all().filter(|lane| !self.reader.is_full(*lane)) {
-            for _ in 0..CYCLE_SERVES {
-                let Some(index) = self.lists.pop(List::Full(lane)) else { break };
-                self.lists.push(List::Ready, index);
-            }
+            self.lists.transfer(List::Full(lane), List::Ready, CYCLE_SERVES);
         }
     }
 
@@ -182,10 +179,7 @@ impl TcpBackend {
             return;
         }
         self.retries_due = self.now + RETRY_NS;
-        for _ in 0..self.lists.len(List::Retry) {
-            let Some(index) = self.lists.pop(List::Retry) else { break };
-            self.lists.push(List::Ready, index);
-        }
+        self.lists.transfer(List::Retry, List::Ready, usize::MAX);
     }
 
     /// Forwards acks from the agents that complete events to the clients. This continues while the engine is paused.
@@ -205,10 +199,7 @@ impl TcpBackend {
                 }
             }
         }
-        for _ in 0..self.lists.len(List::WriteLock) {
-            let Some(index) = self.lists.pop(List::WriteLock) else { break };
-            self.lists.push(List::AcksToSend, index);
-        }
+        self.lists.transfer(List::WriteLock, List::AcksToSend, usize::MAX);
         for _ in 0..self.lists.len(List::AcksToSend).min(CYCLE_SERVES) {
             let Some(index) = self.lists.pop(List::AcksToSend) else { break };
             let Some(connection) = self.connections.get_mut(index) else { continue };
@@ -226,12 +217,8 @@ impl TcpBackend {
             }
             work += 1;
         }
-        for _ in 0..self.lists.len(List::AckRoom).min(CYCLE_SERVES) {
-            if self.reader.acks.room() == 0 {
-                break;
-            }
-            let Some(index) = self.lists.pop(List::AckRoom) else { break };
-            self.lists.push(List::Ready, index);
+        if self.reader.acks.room() > 0 {
+            self.lists.transfer(List::AckRoom, List::Ready, CYCLE_SERVES);
         }
         work
     }
@@ -292,12 +279,8 @@ impl TcpBackend {
             return;
         }
         if connection.phase == Phase::Open && connection.gate.as_ref().is_some_and(|gate| gate.is_late(now)) {
-            self.reader.refuse_unauthenticated(
-                connection,
-                intake,
-                now,
-                "the client did not authenticate within the timeout (access.auth_timeout_ms)",
-            );
+            let why = "the client did not authenticate within the timeout (access.auth_timeout_ms)";
+            self.reader.refuse_unauthenticated(connection, intake, now, why);
             self.lists.push(List::Ready, index);
             return;
         }

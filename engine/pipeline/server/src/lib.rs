@@ -116,13 +116,13 @@ pub struct Credits {
 impl Credits {
     /// Returns how many credits one class may use before it is considered full. This is more than the number of events
     /// that can arrive between two checks, so a class with a healthy handler rarely reaches the limit.
-    pub const fn of_a_class(&self) -> u64 {
-        at_least_one(self.limit / 4)
+    pub fn of_a_class(&self) -> u64 {
+        (self.limit / 4).max(1)
     }
 
     /// Returns the maximum number of events that may be queued for the dispatcher.
-    const fn ahead(&self) -> u64 {
-        at_least_one(self.limit / 8)
+    fn ahead(&self) -> u64 {
+        (self.limit / 8).max(1)
     }
 
     /// Returns the number of unused credits.
@@ -138,10 +138,6 @@ impl Credits {
         // calls.
         if left <= self.ahead() / 8 { 0 } else { left.min(self.free(accepted, progress)) }
     }
-}
-
-const fn at_least_one(count: u64) -> u64 {
-    if count == 0 { 1 } else { count }
 }
 
 /// The settings of one TCP agent.
@@ -377,7 +373,7 @@ impl TcpBackend {
                 self.line_listeners[place].iter_mut().for_each(|known| known.listener.set_ready());
                 continue;
             }
-            let Some((index, connection)) = self.connections.find(Key::from_raw(data)) else { continue };
+            let Some((index, connection)) = self.connections.find(Key(data)) else { continue };
             let ends = epoll::EventFlags::RDHUP | epoll::EventFlags::HUP | epoll::EventFlags::ERR;
             connection.hangup |= flags.intersects(ends);
             connection.readable |= flags.intersects(ends | epoll::EventFlags::IN);

@@ -112,6 +112,14 @@ impl Lists {
         Some(index)
     }
 
+    /// Moves up to `count_max` connections from the front of one list to the back of another.
+    pub(super) fn transfer(&mut self, from: List, to: List, count_max: usize) {
+        for _ in 0..count_max {
+            let Some(index) = self.pop(from) else { break };
+            self.push(to, index);
+        }
+    }
+
     pub(super) fn len(&self, list: List) -> usize {
         self.queues[list.index()].len()
     }

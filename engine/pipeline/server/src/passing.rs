@@ -4,9 +4,6 @@
 //! - **Overload**: detaching needs no credit, because frames that are waiting for it move with their connection.
 //! - **Invariant**: each byte that was read is either in a published event or in the connection's saved state.
 
-use std::os::fd::OwnedFd;
-
-use eventstream_core::runtime::descriptors;
 use eventstream_handover::connections::{Bytes, ConnectionState, PassedConnection, WantedConnections};
 use eventstream_ingest::framing::stream::Lines;
 use eventstream_ingest::inputs::InputEntry;
@@ -96,7 +93,7 @@ impl TcpBackend {
                 if !is_on_address {
                     lines.stop(&socket);
                 }
-                let Some(mut connection) = self.register_inherited(socket) else {
+                let Some(mut connection) = self.register_within_limits(Accepted { socket, origin: None }) else {
                     refuse_over_limit(&entry, saved.sender, intake);
                     return None;
                 };
@@ -113,7 +110,7 @@ impl TcpBackend {
                 wants_heartbeat,
                 wants_taken_over,
             } => {
-                let mut connection = self.register_inherited(socket)?;
+                let mut connection = self.register_within_limits(Accepted { socket, origin: None })?;
                 (connection.position, connection.inherited, connection.out) = (position, frames.0, responses.0);
                 connection.has_published = has_published;
                 connection.notices = Notices { heartbeat: wants_heartbeat, taken_over: wants_taken_over };
@@ -127,16 +124,9 @@ impl TcpBackend {
         };
         intake.counters.add(Counter::TCP_CONNECTIONS_OPENED, 1);
         connection.readable = true;
-        self.lists.reserve(self.connections.capacity());
         let index = self.connections.insert(connection)?;
         self.lists.push(List::Ready, index);
         self.track_unauthenticated(index, intake);
         (!is_refused).then_some(())
-    }
-
-    fn register_inherited(&mut self, socket: OwnedFd) -> Option<Box<Connection>> {
-        let has_capacity =
-            self.connections.len() < self.max_connections && descriptors::may_keep(&socket, descriptors::Use::Client);
-        has_capacity.then(|| self.register(Accepted { socket, origin: None }).ok()).flatten()
     }
 }

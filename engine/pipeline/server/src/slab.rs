@@ -10,19 +10,11 @@ use super::connection::Connection;
 
 /// The generation and index of a slab entry, used as the epoll token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Key(u64);
+pub(super) struct Key(pub(super) u64);
 
 impl Key {
     fn new(generation: u32, index: u32) -> Self {
         Self(u64::from(generation) << 32 | u64::from(index))
-    }
-
-    pub(super) fn from_raw(raw: u64) -> Self {
-        Self(raw)
-    }
-
-    pub(super) fn raw(self) -> u64 {
-        self.0
     }
 
     fn generation(self) -> u32 {

@@ -52,24 +52,21 @@ impl TcpBackend {
     /// Continues the connections that the pause has held up, and extends all deadlines by its duration.
     pub(super) fn resume(&mut self) {
         let now = self.now;
-        for lane in Lane::all() {
-            while let Some(index) = self.lists.pop(List::Full(lane)) {
-                self.lists.push(List::Ready, index);
-            }
-        }
+        let pause_ns = now.saturating_sub(self.paused_at);
+        Lane::all().for_each(|lane| self.lists.transfer(List::Full(lane), List::Ready, usize::MAX));
         for index in 0..self.connections.capacity() as u32 {
             let Some(connection) = self.connections.get_mut(index) else { continue };
             let waited_from = connection.last_active.max(self.paused_at);
             connection.last_active += now.saturating_sub(waited_from);
-            connection.acks.postpone(now.saturating_sub(self.paused_at));
+            connection.acks.postpone(pause_ns);
             if let Some(gate) = &mut connection.gate {
-                gate.postpone(now.saturating_sub(self.paused_at));
+                gate.postpone(pause_ns);
             }
             if let Some(deadline) = &mut connection.large_deadline {
-                *deadline += now.saturating_sub(self.paused_at);
+                *deadline += pause_ns;
             }
             if let Some(large) = &mut connection.large {
-                large.deadline += now.saturating_sub(self.paused_at);
+                large.deadline += pause_ns;
             }
         }
     }

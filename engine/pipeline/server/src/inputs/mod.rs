@@ -216,9 +216,7 @@ impl TcpBackend {
     fn admit_input(&mut self, connection: InputConnection, intake: &mut Intake) {
         let InputConnection { accepted, entry, sender, proxy, relay } = connection;
         prepare(&accepted.socket);
-        let has_capacity = self.connections.len() < self.max_connections
-            && descriptors::may_keep(&accepted.socket, descriptors::Use::Client);
-        let Some(mut connection) = has_capacity.then(|| self.register(accepted).ok()).flatten() else {
+        let Some(mut connection) = self.register_within_limits(accepted) else {
             return refuse_over_limit(&entry, sender, intake);
         };
         intake.counters.add(Counter::TCP_CONNECTIONS_OPENED, 1);
@@ -234,7 +232,6 @@ impl TcpBackend {
         }
         connection.lines = Some(lines);
         connection.readable = true;
-        self.lists.reserve(self.connections.capacity());
         if let Some(index) = self.connections.insert(connection) {
             self.lists.push(List::Ready, index);
         }

@@ -122,7 +122,6 @@ impl Reader {
 
     /// Closes a connection that has exceeded the idle timeout.
     pub(in super::super) fn expire(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos) {
-        let at_byte = c.position;
         intake.counters.add(Counter::TCP_CONNECTIONS_IDLE, 1);
         if let Some(lines) = &mut c.lines {
             // Do not linger, because that would read and discard the sender's next messages.
@@ -130,23 +129,15 @@ impl Reader {
             (c.readable, c.last_active) = (true, now);
             return;
         }
-        self.count_truncated(c, intake);
         let seconds = now.saturating_sub(c.last_active) as f64 / 1e9;
         let message = format!("nothing was received for {seconds:.1} s");
-        self.now = now;
-        self.close_with_error(c, Fault { code: "idle", message, at_byte });
+        self.end_with(c, intake, Fault { code: "idle", message, at_byte: c.position }, now);
     }
 
     /// Stops reading from a connection and closes it with an error. Used for errors other than malformed data.
     pub(in super::super) fn end_with(&mut self, c: &mut Connection, intake: &mut Intake, fault: Fault, now: Nanos) {
         self.now = now;
         self.count_truncated(c, intake);
-        self.close_with_error(c, fault);
-    }
-
-    /// Refuses a connection that exceeds the connection limit.
-    pub(in super::super) fn refuse(&mut self, c: &mut Connection, fault: Fault, now: Nanos) {
-        self.now = now;
         self.close_with_error(c, fault);
     }
 
