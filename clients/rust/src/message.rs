@@ -51,11 +51,13 @@ pub(crate) struct EventIds {
     sequence: u64,
 }
 
-impl EventIds {
-    pub fn new() -> Self {
+impl Default for EventIds {
+    fn default() -> Self {
         Self { producer: random(), sequence: 0 }
     }
+}
 
+impl EventIds {
     pub fn next(&mut self) -> [u8; 16] {
         let id = u128::from(self.producer) << 64 | u128::from(self.sequence);
         self.sequence += 1;

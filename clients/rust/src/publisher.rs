@@ -88,7 +88,7 @@ struct PublisherInner {
     watch: Arc<StallWatch>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     publishing: Publishing,
     ids: EventIds,
@@ -139,18 +139,8 @@ impl Publisher {
             return Err(Error::Usage("max_outstanding must be at least 1".into()));
         }
         let watch = Arc::new(StallWatch::new(target.addresses().cloned()));
-        let state = State {
-            publishing: Publishing::new(target.watch(), options.give_up_after),
-            ids: EventIds::new(),
-            receipts: Receipts::new(watch.clone()),
-            is_closed: false,
-            stream: None,
-            failure: None,
-            is_unanswered: false,
-            is_writing: false,
-            was_alone: false,
-            written: Vec::new(),
-        };
+        let publishing = Publishing::new(target.watch(), options.give_up_after);
+        let state = State { publishing, receipts: Receipts::new(watch.clone()), ..State::default() };
         let shared = Arc::new(PublisherInner {
             target,
             token,
@@ -161,12 +151,7 @@ impl Publisher {
             is_settled: Signal::default(),
             watch,
         });
-        let thread = thread::Builder::new().name("eventstream-publisher".into());
-        let started = thread.spawn({
-            let shared = shared.clone();
-            move || shared.run()
-        });
-        let thread = started.map_err(|error| Error::Socket(format!("cannot start the publisher's thread: {error}")))?;
+        let thread = spawn("eventstream-publisher", shared.clone(), PublisherInner::run)?;
         Ok(Self { shared, thread: Some(thread) })
     }
 
@@ -246,6 +231,16 @@ impl Publisher {
     pub fn late_resends(&self) -> u64 {
         self.shared.lock().publishing.late_resends()
     }
+}
+
+/// Starts a publisher's background thread.
+pub(crate) fn spawn<T: Send + Sync + 'static>(
+    name: &str,
+    shared: Arc<T>,
+    run: fn(&T),
+) -> Result<JoinHandle<()>, Error> {
+    let started = thread::Builder::new().name(name.to_owned()).spawn(move || run(&shared));
+    started.map_err(|error| Error::Socket(format!("cannot start the publisher's thread: {error}")))
 }
 
 impl Drop for Publisher {

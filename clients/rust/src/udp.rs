@@ -5,11 +5,12 @@
 
 use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::error::Error;
 use crate::message::{EventIds, Message};
+use crate::publisher::spawn;
 
 /// UDP payload size of a 1500-byte IPv6 packet.
 const DATAGRAM_BYTES: usize = 1452;
@@ -64,7 +65,7 @@ struct UdpInner {
     changed: Condvar,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Packed {
     frames: Vec<u8>,
     frame: Vec<u8>,
@@ -90,32 +91,10 @@ impl UdpPublisher {
         let resolved = resolved
             .ok_or_else(|| Error::Socket(format!("{address}: the host name did not resolve to any address")))?;
         let socket = UdpSocket::bind(if resolved.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).map_err(socket_error)?;
-        let packed = Packed {
-            frames: Vec::with_capacity(options.datagram_bytes),
-            frame: Vec::new(),
-            ids: EventIds::new(),
-            due: None,
-            failure: None,
-            is_closed: false,
-        };
-        let shared = Arc::new(UdpInner {
-            socket,
-            address: resolved,
-            options,
-            packed: Mutex::new(packed),
-            changed: Condvar::new(),
-        });
-        let thread = thread::Builder::new().name("eventstream-udp".into());
-        let started = thread.spawn({
-            let shared = shared.clone();
-            move || shared.run()
-        });
-        Ok(Self {
-            shared,
-            thread: Some(
-                started.map_err(|error| Error::Socket(format!("cannot start the publisher's thread: {error}")))?,
-            ),
-        })
+        let packed = Mutex::new(Packed { frames: Vec::with_capacity(options.datagram_bytes), ..Packed::default() });
+        let shared = Arc::new(UdpInner { socket, address: resolved, options, packed, changed: Condvar::new() });
+        let thread = spawn("eventstream-udp", shared.clone(), UdpInner::run)?;
+        Ok(Self { shared, thread: Some(thread) })
     }
 
     /// Adds an event to the current datagram. Drops by the kernel or the network are not reported.

@@ -22,7 +22,7 @@ fn heartbeat(unavailable: bool) -> Vec<u8> {
 /// Returns a publisher with one unacknowledged event, on a new connection.
 fn publisher(watch: Watch) -> Publishing {
     let (mut state, mut frame) = (Publishing::new(watch, None), Vec::new());
-    let id = Message::new("t", "x").encode(&mut frame, &mut EventIds::new(), FLAG_ACK).unwrap();
+    let id = Message::new("t", "x").encode(&mut frame, &mut EventIds::default(), FLAG_ACK).unwrap();
     state.publish(id, frame, Receipts::default().issue(id).0);
     state.connection_made(None).unwrap();
     state
@@ -38,7 +38,7 @@ fn sent_topics(state: &mut Publishing) -> Vec<String> {
 fn a_resend_after_the_deduplication_window_is_counted() {
     let late_resends = |window_ms: u64, is_resent: bool, status: u8| {
         let (mut state, mut frame) = (Publishing::default(), Vec::new());
-        let id = Message::new("t", "x").encode(&mut frame, &mut EventIds::new(), FLAG_ACK).unwrap();
+        let id = Message::new("t", "x").encode(&mut frame, &mut EventIds::default(), FLAG_ACK).unwrap();
         state.publish(id, frame, Receipts::default().issue(id).0);
         (0..=u8::from(is_resent)).for_each(|_| state.connection_made(None).unwrap());
         let greeting = json!({"version": 1, "features": features(), "dedup_window_ms": window_ms});

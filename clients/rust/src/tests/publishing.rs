@@ -38,7 +38,7 @@ impl Published {
 
 impl Core {
     fn new() -> Self {
-        Self { state: Publishing::default(), ids: EventIds::new(), receipts: Receipts::default() }
+        Self { state: Publishing::default(), ids: EventIds::default(), receipts: Receipts::default() }
     }
 
     fn publish(&mut self, payload: &[u8]) -> Published {
@@ -80,7 +80,7 @@ fn ids_share_a_producer_prefix_and_increment() {
     let mut core = Core::new();
     let (first, second) = (core.publish(b"").receipt.id(), core.publish(b"").receipt.id());
     assert_eq!((&first[..8], &first[8..], second[15]), (&second[..8], &[0; 8][..], 1));
-    assert_ne!(first[..8], EventIds::new().next()[..8]);
+    assert_ne!(first[..8], EventIds::default().next()[..8]);
 }
 
 #[test]
