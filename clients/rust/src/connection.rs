@@ -51,12 +51,6 @@ impl Addresses {
     }
 }
 
-impl fmt::Display for Addresses {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.all.join(","))
-    }
-}
-
 /// The transport and addresses used to connect to the engine.
 #[derive(Clone)]
 pub(crate) enum Target {
@@ -69,9 +63,9 @@ pub(crate) enum Target {
 impl fmt::Debug for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Tcp(addresses) => write!(f, "{addresses}"),
+            Self::Tcp(addresses) => f.write_str(&addresses.all.join(",")),
             #[cfg(feature = "tls")]
-            Self::Tls(addresses, _) => write!(f, "{addresses} with TLS"),
+            Self::Tls(addresses, _) => write!(f, "{} with TLS", addresses.all.join(",")),
             Self::Local(_) => f.write_str("an engine in this process"),
         }
     }
@@ -97,8 +91,12 @@ impl Target {
         if self.watch() == Watch::SeveralAddresses { CLUSTER_BACKOFF_MAX } else { BACKOFF_MAX }
     }
 
+    pub fn connect_timeout(&self) -> Duration {
+        if self.watch() == Watch::SeveralAddresses { ATTEMPT_TIMEOUT } else { CONNECT_TIMEOUT }
+    }
+
     pub fn connect(&self) -> Result<Connection, Failure> {
-        let timeout = if self.watch() == Watch::SeveralAddresses { ATTEMPT_TIMEOUT } else { CONNECT_TIMEOUT };
+        let timeout = self.connect_timeout();
         match self {
             Self::Tcp(addresses) => reconnect::connect(addresses.take_next(), timeout).map(Connection::Tcp),
             #[cfg(feature = "tls")]

@@ -63,10 +63,6 @@ impl Endpoint {
         self
     }
 
-    pub(crate) fn address_count(&self) -> usize {
-        Addresses::new(&self.address).iter().count()
-    }
-
     /// Validates the token and the TLS settings, so that mistakes are reported before the first connection.
     pub(crate) fn checked(&self) -> Result<(Target, Option<Token>), Error> {
         if let Some(token) = &self.token {

@@ -9,8 +9,7 @@ use crate::connection::{Connection, Target};
 use crate::endpoint::{Endpoint, Secret};
 use crate::error::{Error, Failure};
 use crate::greeting::{self, Auth};
-use crate::heartbeat::{ATTEMPT_TIMEOUT, Watch};
-use crate::reconnect::CONNECT_TIMEOUT;
+use crate::heartbeat::Watch;
 use crate::search::{Search, SearchError, SearchItem};
 use crate::wire::{self, Decoder, Frame};
 
@@ -140,7 +139,7 @@ impl Searcher {
         let (target, token) = engine.checked()?;
         let token = token.map(|token| token.read()).transpose().map_err(Error::Usage)?;
         let attempt = || Self::start(&target, SearchSession::new(search, token.as_ref().map(|token| &*token.0))?);
-        for _ in 1..engine.address_count() {
+        for _ in 1..target.addresses().map_or(1, |addresses| addresses.iter().count()) {
             match attempt() {
                 Err(SearchError::Client(Error::Socket(_))) => {}
                 result => return result,
@@ -151,8 +150,7 @@ impl Searcher {
 
     fn start(target: &Target, session: SearchSession) -> Result<Self, SearchError> {
         let connection = target.connect().map_err(failed)?;
-        let timeout = if target.watch() == Watch::SeveralAddresses { ATTEMPT_TIMEOUT } else { CONNECT_TIMEOUT };
-        connection.set_read_timeout(Some(timeout)).map_err(failed)?;
+        connection.set_read_timeout(Some(target.connect_timeout())).map_err(failed)?;
         let mut searcher = Self {
             session,
             connection,

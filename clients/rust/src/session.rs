@@ -101,12 +101,12 @@ impl Session {
 
     /// Returns the first stream of a durable or group subscription, if the engine reported it.
     pub fn stream(&self) -> Option<&str> {
-        self.state.streams().0.as_deref()
+        self.state.stream.as_deref()
     }
 
     /// Returns the streams that contain topics matching the filter, but are not read by this subscription.
     pub fn left_out(&self) -> &[String] {
-        &self.state.streams().1
+        &self.state.left_out
     }
 
     /// Returns the idle timeout after which the engine is considered dead, or `None` if no timeout applies yet.
@@ -116,7 +116,7 @@ impl Session {
 
     /// Returns the unique id of the engine's event log, if the engine has a log.
     pub fn log(&self) -> Option<Arc<str>> {
-        self.state.log()
+        self.state.log.clone()
     }
 
     /// Acks the events at these offsets on a durable or group subscription.

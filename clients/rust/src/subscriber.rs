@@ -163,12 +163,12 @@ impl Subscriber {
 
     /// Returns the stream that a durable or group subscription reads, if the engine reported it.
     pub fn stream(&self) -> Option<String> {
-        self.handle.lock().state.streams().0.clone()
+        self.handle.lock().state.stream.clone()
     }
 
     /// Returns the streams that contain topics matching the filter, but are not read by this subscription.
     pub fn left_out(&self) -> Vec<String> {
-        self.handle.lock().state.streams().1.clone()
+        self.handle.lock().state.left_out.clone()
     }
 
     /// Returns the selections from before the edits of the gateway's bridge.
@@ -188,7 +188,7 @@ impl Subscriber {
     /// Copies of a data directory have the same id, so use [`log_ids`](Self::log_ids) to identify events. Returns
     /// `None` if the engine has no log.
     pub fn log(&self) -> Option<Arc<str>> {
-        self.handle.lock().state.log()
+        self.handle.lock().state.log.clone()
     }
 
     /// Returns the log ids that apply to the last delivery. The result is the same `Arc` until the subscriber reconnects
@@ -259,10 +259,7 @@ impl Subscriber {
             if left.is_some_and(|left| left.is_zero()) {
                 return Ok(None);
             }
-            if let Err(error) = self.step(left, &mut None) {
-                self.handle.close();
-                return Err(error);
-            }
+            self.step(left, &mut None).inspect_err(|_| self.handle.close())?;
         }
     }
 

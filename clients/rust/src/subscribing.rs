@@ -79,14 +79,16 @@ pub(crate) struct Subscribing {
     rejected: VecDeque<Rejected>,
     /// Events whose last delivery was rejected or retried, so that `done` does nothing.
     declined: HashSet<Name>,
-    /// The first stream of a durable or group subscription, and the matching streams that it does not read.
-    streams: (Option<String>, Vec<String>),
+    /// The first stream of a durable or group subscription.
+    pub stream: Option<String>,
+    /// The matching streams that the subscription does not read.
+    pub left_out: Vec<String>,
     /// The selections from before a bridge's edits.
     pub selections: Value,
     /// The offsets in the latest `$esc/saved` of this connection.
     pub saved_offsets: Option<Vec<u64>>,
     /// The identity of the engine's event log.
-    log: Option<Arc<str>>,
+    pub log: Option<Arc<str>>,
     /// The log of the last accepted subscription.
     granted_log: Logs,
     was_granted: bool,
@@ -106,7 +108,8 @@ impl Subscribing {
             done: DoneEvents::default(),
             rejected: VecDeque::new(),
             declined: HashSet::new(),
-            streams: (None, Vec::new()),
+            stream: None,
+            left_out: Vec::new(),
             selections: Value::Null,
             saved_offsets: None,
             log: None,
@@ -130,16 +133,8 @@ impl Subscribing {
         self.connection.is_granted
     }
 
-    pub fn streams(&self) -> &(Option<String>, Vec<String>) {
-        &self.streams
-    }
-
     pub fn take_denial(&mut self) -> Option<Error> {
         self.connection.denial.take()
-    }
-
-    pub fn log(&self) -> Option<Arc<str>> {
-        self.log.clone()
     }
 
     pub fn log_ids(&self) -> &Arc<LogIds> {
@@ -172,7 +167,7 @@ impl Subscribing {
         if self.request.takes_over && !self.was_granted {
             payload["take_over"] = true.into();
         }
-        wire::encode_subscribe(&mut self.connection.output, &payload)
+        wire::encode_json(&mut self.connection.output, wire::SUBSCRIBE, &payload)
     }
 
     /// Resets the connection state, and discards buffered deliveries that the engine will redeliver.
@@ -223,8 +218,8 @@ impl Subscribing {
     pub fn report_bridge(&mut self, state: &Value) -> Result<(), Error> {
         /// The engine refuses larger requests.
         const REQUEST_BYTES_MAX: usize = 4096;
-        let (payload, mut frame) = (serde_json::json!({"sub": SUB, "bridge": state}).to_string(), Vec::new());
-        wire::encode_control(&mut frame, eventstream_protocol::control::WORKING, payload.as_bytes())?;
+        let mut frame = Vec::new();
+        wire::encode_json(&mut frame, wire::WORKING, &serde_json::json!({"sub": SUB, "bridge": state}))?;
         if self.connection.is_granted && frame.len() <= self.connection.max_frame.min(REQUEST_BYTES_MAX) {
             self.connection.output.append(&mut frame);
         }
@@ -329,8 +324,8 @@ impl Subscribing {
         if self.connection.is_granted {
             return Err(Error::protocol("unexpected response from the engine"));
         }
-        let stream = payload.get("stream").and_then(Value::as_str).map(str::to_owned);
-        self.streams = (stream, wire::texts(payload, "left_out"));
+        self.stream = payload.get("stream").and_then(Value::as_str).map(str::to_owned);
+        self.left_out = wire::texts(payload, "left_out");
         self.selections = payload.get("selections").cloned().unwrap_or_default();
         self.saved_offsets = None;
         if let Some(log) = payload.get("log").and_then(Value::as_str) {
@@ -338,7 +333,7 @@ impl Subscribing {
             self.log = Some(log.into());
         }
         self.note_move(payload);
-        self.granted_log.switch_to(self.log.clone(), self.streams.0.clone(), payload.contains_key("log"));
+        self.granted_log.switch_to(self.log.clone(), self.stream.clone(), payload.contains_key("log"));
         let is_live =
             !self.request.is_kept_by_engine() && self.request.start == Start::Live && !self.positions.is_resumed();
         let missing = self.positions.granted(payload).or(is_live.then_some(false)).filter(|_| self.was_granted);

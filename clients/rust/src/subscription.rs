@@ -37,8 +37,6 @@ pub struct Subscription {
     stream: Option<String>,
     pub(crate) takes_over: bool,
     pub(crate) max_in_flight: Option<u32>,
-    /// Whether an option was set that is valid only for consumer groups.
-    is_for_group: bool,
     /// Additional keys for the subscribe request.
     more: Map<String, Value>,
 }
@@ -63,7 +61,6 @@ impl Subscription {
             stream: None,
             takes_over: false,
             max_in_flight: None,
-            is_for_group: false,
             more: Map::new(),
         }
     }
@@ -102,7 +99,7 @@ impl Subscription {
 
     /// Delivers all events of a topic to the same group member, in order. Valid only for consumer groups.
     pub fn by_topic(self) -> Self {
-        Self { is_for_group: true, ..self }.with("key", "topic".into())
+        self.with("key", "topic".into())
     }
 
     /// Sets the maximum number of events that may be delivered but not yet acked.
@@ -112,13 +109,13 @@ impl Subscription {
 
     /// Sets the timeout after which an unacknowledged event is redelivered. Valid only for consumer groups.
     pub fn ack_wait_ms(self, milliseconds: u32) -> Self {
-        Self { is_for_group: true, ..self }.with("ack_wait_ms", milliseconds.into())
+        self.with("ack_wait_ms", milliseconds.into())
     }
 
     /// Sets the number of delivery attempts after which an event goes to the dead letter queue. Valid only for consumer
     /// groups.
     pub fn max_deliveries(self, count: u32) -> Self {
-        Self { is_for_group: true, ..self }.with("max_deliveries", count.into())
+        self.with("max_deliveries", count.into())
     }
 
     /// Makes the engine disconnect a live subscriber that falls behind, instead of dropping events.
@@ -162,6 +159,7 @@ impl Subscription {
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {
+        let is_for_group = ["key", "ack_wait_ms", "max_deliveries"].iter().any(|key| self.more.contains_key(*key));
         let message = match &self.position_owner {
             PositionOwner::Durable(name) | PositionOwner::Group(name) if check_durable_name(name).is_err() => {
                 format!(
@@ -169,7 +167,7 @@ impl Subscription {
                      not start with a dot"
                 )
             }
-            PositionOwner::Client | PositionOwner::Durable(_) if self.is_for_group => {
+            PositionOwner::Client | PositionOwner::Durable(_) if is_for_group => {
                 "`by_topic`, `ack_wait_ms` and `max_deliveries` require a consumer group: set a group name".into()
             }
             PositionOwner::Client if self.max_in_flight.is_some() => {

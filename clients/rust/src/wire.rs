@@ -3,11 +3,9 @@
 //! Invariants: the engine's parser accepts everything that [`encode`] writes, and [`Decoder`] yields the same frames
 //! however the input is split.
 
-use std::time::Duration;
-
 use eventstream_protocol::control::{self, DONE};
 pub(crate) use eventstream_protocol::control::{
-    ACK, DROPPED, ERROR, GAP, HEARTBEAT, MOVED, OK, POSITION, RUNS, SAVED, TAKEN_OVER,
+    ACK, DROPPED, ERROR, GAP, HEARTBEAT, MOVED, OK, POSITION, RETRY, RUNS, SAVED, SUBSCRIBE, TAKEN_OVER, WORKING,
 };
 use eventstream_protocol::{FLAG_DELIVERY, FLAGS_RESERVED, HEADER_BYTES, LENGTH_BYTES, STATUS_DUPLICATE, VERSION};
 use serde_json::{Map, Value, json};
@@ -114,21 +112,23 @@ pub(crate) fn encode_control(out: &mut Vec<u8>, topic: &str, payload: &[u8]) -> 
     encode(out, &CONTROL, topic, payload)
 }
 
+pub(crate) fn encode_json(out: &mut Vec<u8>, topic: &str, payload: &Value) -> Result<(), Error> {
+    encode_control(out, topic, payload.to_string().as_bytes())
+}
+
 /// Appends the greeting that starts every connection.
 pub(crate) fn encode_hello(out: &mut Vec<u8>) -> Result<(), Error> {
-    let payload = json!({"version": VERSION, "client": "eventstream-rust"});
-    encode_control(out, control::HELLO, payload.to_string().as_bytes())
+    encode_json(out, control::HELLO, &json!({"version": VERSION, "client": "eventstream-rust"}))
 }
 
 /// Appends a second greeting that lists the notices this client understands.
 pub(crate) fn encode_announcement(out: &mut Vec<u8>, notices: &[&str]) -> Result<(), Error> {
-    let payload = json!({"version": VERSION, "client": "eventstream-rust", "features": notices});
-    encode_control(out, control::HELLO, payload.to_string().as_bytes())
+    encode_json(out, control::HELLO, &json!({"version": VERSION, "client": "eventstream-rust", "features": notices}))
 }
 
 /// Appends an auth frame with the token. The engine must support the `auth` feature.
 pub(crate) fn encode_auth(out: &mut Vec<u8>, token: &str) -> Result<(), Error> {
-    encode_control(out, control::AUTH, json!({"token": token}).to_string().as_bytes())
+    encode_json(out, control::AUTH, &json!({"token": token}))
 }
 
 /// Returns whether a frame is a control frame. Clients ignore unknown control frames, because the engine may be newer.
@@ -139,22 +139,7 @@ pub(crate) fn is_notice(frame: &Frame) -> bool {
 /// Appends a frame that rejects one record, which becomes a dead letter.
 pub(crate) fn encode_reject(out: &mut Vec<u8>, sub: u32, offset: u64, reason: &str) -> Result<(), Error> {
     let reason: String = reason.chars().take(REASON_CHARS_MAX).collect();
-    encode_control(out, control::REJECT, json!({"sub": sub, "offset": offset, "reason": reason}).to_string().as_bytes())
-}
-
-/// Appends a frame that requests another delivery of one record.
-pub(crate) fn encode_retry(out: &mut Vec<u8>, sub: u32, offset: u64, delay: Duration) -> Result<(), Error> {
-    let request = json!({"sub": sub, "offset": offset, "delay_ms": delay.as_millis() as u64});
-    encode_control(out, control::RETRY, request.to_string().as_bytes())
-}
-
-/// Appends a frame that requests more time for one record.
-pub(crate) fn encode_working(out: &mut Vec<u8>, sub: u32, offset: u64) -> Result<(), Error> {
-    encode_control(out, control::WORKING, json!({"sub": sub, "offset": offset}).to_string().as_bytes())
-}
-
-pub(crate) fn encode_subscribe(out: &mut Vec<u8>, payload: &Value) -> Result<(), Error> {
-    encode_control(out, control::SUBSCRIBE, payload.to_string().as_bytes())
+    encode_json(out, control::REJECT, &json!({"sub": sub, "offset": offset, "reason": reason}))
 }
 
 /// Appends acks for the given offsets, split into frames of at most `frame_bytes`.

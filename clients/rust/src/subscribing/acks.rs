@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::{Connection, Rejected, Subscribing};
 use crate::borrowed::{Delivered, EventMetadata, EventRef};
@@ -113,7 +113,8 @@ impl Subscribing {
         }
         let Some(offset) = offset.filter(|_| self.connection.is_granted) else { return Ok(()) };
         self.connection.unacked_count = self.connection.unacked_count.saturating_sub(1);
-        wire::encode_retry(&mut self.connection.output, SUB, offset, delay)
+        let request = json!({"sub": SUB, "offset": offset, "delay_ms": delay.as_millis() as u64});
+        wire::encode_json(&mut self.connection.output, wire::RETRY, &request)
     }
 
     /// Forgets all events and outcomes if a notice or response reports a new move of the name.
@@ -142,7 +143,7 @@ impl Subscribing {
     pub fn working_at(&mut self, offsets: &[u64]) -> Result<(), Error> {
         self.check_acks()?;
         for offset in offsets.iter().filter(|_| self.connection.is_granted) {
-            wire::encode_working(&mut self.connection.output, SUB, *offset)?;
+            wire::encode_json(&mut self.connection.output, wire::WORKING, &json!({"sub": SUB, "offset": offset}))?;
         }
         Ok(())
     }

@@ -381,7 +381,7 @@ fn the_response_lists_the_stream_and_the_omitted_streams() {
     let mut core = Core::new(subscription().durable("d").stream("orders"));
     let answer = control("$esc/ok", &json!({"sub": 1, "stream": "default", "left_out": ["orders"]}));
     assert_eq!(core.connect_and(&answer).unwrap()["stream"], "orders");
-    assert_eq!(*core.0.streams(), (Some("default".to_owned()), vec!["orders".to_owned()]));
+    assert_eq!((core.0.stream, core.0.left_out), (Some("default".to_owned()), vec!["orders".to_owned()]));
 }
 
 #[test]
