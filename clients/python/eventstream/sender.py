@@ -18,14 +18,14 @@ import time
 from collections.abc import Callable
 
 from . import exiting, failures
+from .endpoint import Endpoint
 from .errors import Closed, ConnectionBroken, EventStreamError, Unreachable, UsageError
 from .forking import reset_now_and_after_fork
 from .heartbeat import CHECK_SECONDS, NotServing
 from .publishing import BURST, EventIds, Publishing, Result, encode
-from .reconnect import Addresses, Attempts, Policy
-from .sockets import Link, Waker, connect_seconds
-from .tls import Security
-from .tokens import Token, read
+from .reconnect import Addresses, Attempts
+from .sockets import Link, Waker
+from .tokens import read
 from .types import Acknowledgement, Priority
 from .waiting import Waiters, callback_lock, holds_callback_lock, is_held
 from .wire import as_bytes
@@ -44,20 +44,15 @@ class Sender[Receiver]:
 
     def __init__(
         self,
-        addresses: Addresses,
-        policy: Policy,
-        security: Security | None,
-        token: Token | None,
+        endpoint: Endpoint,
         max_outstanding: int,
         settle: Callable[[list[tuple[Receiver, Result]]], None],
         is_seen: Callable[[Receiver], bool],
     ) -> None:
         if max_outstanding < 1:
             raise UsageError("max_outstanding must be at least 1")
-        self._addresses = addresses
-        self._policy = policy
-        self._security = security
-        self._token = token
+        self._endpoint = endpoint
+        self._addresses = Addresses(endpoint.host, endpoint.port)
         self.max_outstanding = max_outstanding
         self._give_results = settle
         self._is_seen = is_seen
@@ -89,7 +84,7 @@ class Sender[Receiver]:
         self._is_mid_write = False
         """A caller is writing, or was interrupted while it did."""
         self._watchers: list[tuple[int, Callable[[], None]]] = []
-        self._state: Publishing[Receiver] = Publishing(self._addresses.is_cluster, self._policy.give_up_after)
+        self._state: Publishing[Receiver] = Publishing(self._addresses.is_cluster, self._endpoint.policy.give_up_after)
         self._thread_id: int | None = None
         self._waker: Waker | None = None
         """Exists while the thread runs."""
@@ -274,7 +269,7 @@ class Sender[Receiver]:
                 return
             self._thread_id = threading.get_ident()
         exiting.mark_callback_thread()
-        attempts = Attempts(self._policy)
+        attempts = Attempts(self._endpoint.policy)
         while self._has_work(waker):
             attempts.begin(time.monotonic())
             try:
@@ -307,8 +302,8 @@ class Sender[Receiver]:
 
     def _serve(self, attempts: Attempts, waker: Waker) -> None:
         """Runs one connection, until it breaks or is no longer needed."""
-        token = read(self._token)
-        link = Link(*self._addresses.take_next(), waker, self._security, connect_seconds(self._addresses.is_cluster))
+        token = read(self._endpoint.token)
+        link = Link(self._addresses, waker, self._endpoint.security)
         try:
             with self._lock:
                 self._state.connection_made(token)
