@@ -235,7 +235,7 @@ impl Reader {
             let step = match c.phase {
                 Phase::Closing { .. } => self.linger(c, &mut left),
                 Phase::Finishing => self.finish(c, intake),
-                Phase::Open => self.step(c, intake, now, &mut left),
+                Phase::Open => self.step(c, intake, &mut left),
             };
             match step {
                 Step::Done(outcome) => break outcome,
@@ -288,7 +288,7 @@ impl Reader {
         None
     }
 
-    fn step(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos, left: &mut usize) -> Step {
+    fn step(&mut self, c: &mut Connection, intake: &mut Intake, left: &mut usize) -> Step {
         if (c.held_by_acks || c.acks.has_queued())
             && let Some(outcome) = self.held_by_acks(c, intake)
         {
@@ -312,19 +312,19 @@ impl Reader {
             && (c.has_pending() || c.readable)
             && c.drain_left.is_none()
             && c.large.is_none()
-            && gate.is_held_back(c.frame_bytes, now)
+            && gate.is_held_back(c.frame_bytes, self.now)
         {
             return Step::Done(Outcome::RateLimited);
         }
         if c.has_pending() {
             return match self.has_credit(intake) {
                 false => Step::Done(Outcome::NoRoom),
-                true if c.large.is_some() => self.publish_large(c, intake, now),
-                true => self.publish_buffered(c, intake, now, left),
+                true if c.large.is_some() => self.publish_large(c, intake),
+                true => self.publish_buffered(c, intake, left),
             };
         }
         if c.large.is_none() && c.needed > intake.pool.slot_bytes() {
-            return self.reserve_large(c, intake, now);
+            return self.reserve_large(c, intake);
         }
         if !c.readable || c.drain_left == Some(0) {
             // For a relayed connection, wait until the relay closes the stream.
@@ -332,12 +332,12 @@ impl Reader {
             return if draining { self.finish_for_drain(c, intake) } else { Step::Done(Outcome::Idle) };
         }
         if c.large.is_some() {
-            return self.fill_large(c, intake, now, left);
+            return self.fill_large(c, intake, left);
         }
         if !self.has_credit(intake) {
             return Step::Done(Outcome::NoRoom);
         }
-        self.read(c, intake, now, left)
+        self.read(c, intake, left)
     }
 
     /// Returns the number of events that may still be accepted.
@@ -363,9 +363,9 @@ impl Reader {
 
     /// Ensures that the open slot is recent enough and has `room` bytes free, opening a new one if necessary. Returns
     /// `false` if no slot is available.
-    fn ensure_slot(&mut self, intake: &mut Intake, room: usize, now: Nanos) -> bool {
+    fn ensure_slot(&mut self, intake: &mut Intake, room: usize) -> bool {
         let slot_bytes = intake.pool.slot_bytes();
-        self.close_slot(intake, Some(now));
+        self.close_slot(intake, Some(self.now));
         if self.open.as_ref().is_some_and(|open| slot_bytes - open.sealed() >= room) {
             return true;
         }
@@ -373,15 +373,15 @@ impl Reader {
         let may_open = self.ahead.len() < (intake.pool.slots() / SLOTS_AHEAD).max(1);
         let slot = may_open.then(|| intake.pool.acquire()).flatten();
         // The slot has no peer, because connections share it. Each event carries its connection number instead.
-        self.open = slot.map(|slot| intake.pool.open(slot, now, Peer::NONE));
+        self.open = slot.map(|slot| intake.pool.open(slot, self.now, Peer::NONE));
         self.open.is_some()
     }
 
     /// Reads once from the socket, appending to the buffered bytes, and publishes the frames that are now complete.
-    fn read(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos, left: &mut usize) -> Step {
+    fn read(&mut self, c: &mut Connection, intake: &mut Intake, left: &mut usize) -> Step {
         let slot_bytes = intake.pool.slot_bytes();
         let (front, needed) = (c.partial.len(), c.needed.max(LENGTH_BYTES));
-        if !self.ensure_slot(intake, needed.max(slot_bytes / SMALLEST_READ_PART), now) {
+        if !self.ensure_slot(intake, needed.max(slot_bytes / SMALLEST_READ_PART)) {
             return Step::Done(Outcome::NoRoom);
         }
         let by_credit = self.credit().saturating_mul(c.frame_bytes.into()).max(READ_BYTES_MIN as u64);
@@ -405,20 +405,20 @@ impl Reader {
             }
             // A decoder has read messages, but none of them became an event.
             Err(Errno::INTR) => {
-                (c.last_active, *left) = (now, 0);
+                (c.last_active, *left) = (self.now, 0);
                 return Step::Go;
             }
             Err(Errno::NOBUFS) if c.lines.is_some() => return Step::Done(Outcome::NoDeadLetterRoom),
             Err(_) => return self.close_now(c, intake),
         };
         *left -= count.min(*left);
-        c.last_active = now;
+        c.last_active = self.now;
         let is_dry = c.is_dry(count, want);
         if is_dry && !c.hangup {
             c.readable = false;
         }
         if peek {
-            return self.publish_peeked(c, intake, now, Peeked { front, count, all: is_dry });
+            return self.publish_peeked(c, intake, Peeked { front, count, all: is_dry });
         }
         count_received(c, intake, count);
         let bytes = &mut intake.pool.spare_mut(open)[..front + count];
@@ -432,7 +432,7 @@ impl Reader {
         }
         bytes[..front].copy_from_slice(self.reassembly.bytes(&c.partial));
         let scan = self.scan_slot(c, intake, front + count);
-        let sealed = self.publish(c, intake, &scan, now);
+        let sealed = self.publish(c, intake, &scan);
         self.reassembly.clear(&mut c.partial);
         if !matches!(scan.stop, Stop::Fatal(_)) {
             self.buffer_tail(c, intake, scan.consumed - sealed, front + count - scan.consumed);

@@ -14,7 +14,6 @@
 use eventstream_core::frame::Class;
 use eventstream_core::memory::off_data_path;
 use eventstream_core::queue::{ClassSet, Lane};
-use eventstream_core::runtime::clock::Nanos;
 use eventstream_ingest::Intake;
 use eventstream_metrics::{Counter, MalformedReason};
 use rustix::io::Errno;
@@ -31,7 +30,7 @@ use super::{Outcome, Reader, Step, count_received};
 const FILL_STEP_BYTES: u64 = 64 << 10;
 
 impl Reader {
-    pub(super) fn reserve_large(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos) -> Step {
+    pub(super) fn reserve_large(&mut self, c: &mut Connection, intake: &mut Intake) -> Step {
         let needed = c.whole;
         if needed > self.large.pool().slot_bytes() {
             // The parser's frame limit exceeds the size of the large slots.
@@ -48,14 +47,15 @@ impl Reader {
         }
         let free = if self.has_turn_for_large(class) { self.large.take(class) } else { None };
         let Some(mut slot) = free else {
-            let deadline = *c.large_deadline.get_or_insert(now + self.large_wait_ns);
-            return if now < deadline { Step::Done(Outcome::NoLarge(class)) } else { self.large_timeout(c, intake) };
+            let deadline = *c.large_deadline.get_or_insert(self.now + self.large_wait_ns);
+            let is_late = self.now >= deadline;
+            return if is_late { self.large_timeout(c, intake) } else { Step::Done(Outcome::NoLarge(class)) };
         };
         let filled = c.partial.len().min(needed);
         self.large.bytes_mut(&mut slot)[..filled].copy_from_slice(&self.reassembly.bytes(&c.partial)[..filled]);
         intake.counters.add(Counter::REASSEMBLY_COPIED_BYTES, filled as u64);
         self.reassembly.clear(&mut c.partial);
-        c.large = Some(LargeFrame { slot, lane, filled, needed, deadline: now + self.large_fill_ns });
+        c.large = Some(LargeFrame { slot, lane, filled, needed, deadline: self.now + self.large_fill_ns });
         c.large_deadline = None;
         Step::Go
     }
@@ -79,7 +79,7 @@ impl Reader {
         self.close_with_error(c, Fault { code: "large_frame_timeout", message, at_byte: c.position })
     }
 
-    pub(super) fn fill_large(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos, left: &mut usize) -> Step {
+    pub(super) fn fill_large(&mut self, c: &mut Connection, intake: &mut Intake, left: &mut usize) -> Step {
         let Some(mut large) = c.large.take() else { return Step::Go };
         let want = (large.needed - large.filled).min(*left).min(c.drain_left.unwrap_or(usize::MAX));
         let into = &mut self.large.bytes_mut(&mut large.slot)[large.filled..large.filled + want];
@@ -87,14 +87,14 @@ impl Reader {
         if let Ok(count) = received {
             large.filled += count;
             let bought = (count as u64).saturating_mul(self.large_fill_ns) / FILL_STEP_BYTES;
-            large.deadline = (large.deadline.max(now) + bought).min(now + self.large_fill_ns);
+            large.deadline = (large.deadline.max(self.now) + bought).min(self.now + self.large_fill_ns);
         }
         c.large = Some(large);
         match received {
             Ok(0) => self.ended(c, intake),
             Ok(count) => {
                 *left -= count.min(*left);
-                c.last_active = now;
+                c.last_active = self.now;
                 count_received(c, intake, count);
                 if count < want && !c.hangup {
                     c.readable = false;
@@ -103,7 +103,7 @@ impl Reader {
             }
             Err(Errno::AGAIN) => {
                 c.readable = false;
-                if c.is_large_late(now) { self.large_stalled(c, intake) } else { Step::Go }
+                if c.is_large_late(self.now) { self.large_stalled(c, intake) } else { Step::Go }
             }
             Err(_) => self.close_now(c, intake),
         }
@@ -127,7 +127,7 @@ impl Reader {
     }
 
     /// Publishes a complete large frame. The caller has checked that there is credit for it.
-    pub(super) fn publish_large(&mut self, c: &mut Connection, intake: &mut Intake, now: Nanos) -> Step {
+    pub(super) fn publish_large(&mut self, c: &mut Connection, intake: &mut Intake) -> Step {
         let Some(mut large) = c.large.take() else { return Step::Go };
         if self.is_full(large.lane) {
             self.wait_for_lane(c, intake, large.lane);
@@ -148,7 +148,7 @@ impl Reader {
             hello_response: &self.hello_response,
             subscriptions: self.subscriptions.as_ref(),
             refused: &mut self.refused,
-            now,
+            now: self.now,
         };
         let found = scan(&self.large.bytes(&large.slot)[..large.needed], c, context);
         if let Stop::LaneFull(lane) = found.stop {
@@ -165,7 +165,7 @@ impl Reader {
             return Step::Go;
         }
         c.position += found.consumed as u64;
-        c.last_active = now;
+        c.last_active = self.now;
         self.acks.add_to_cluster(found.cluster_ack_requests);
         let first = self.add_ack_requests(c, intake, found.ack_requests);
         if self.frames.is_empty() {
@@ -177,8 +177,8 @@ impl Reader {
             if let Some(gate) = &c.gate {
                 gate.write_priorities(self.large.bytes_mut(&mut large.slot), &self.frames);
             }
-            self.large.publish(large.slot, now, |pool, open| {
-                intake.stream(Some(pool), open, large.needed, &self.frames, c.number, now);
+            self.large.publish(large.slot, self.now, |pool, open| {
+                intake.stream(Some(pool), open, large.needed, &self.frames, c.number, self.now);
             });
             self.count_accepted(c, intake);
         }

@@ -2,7 +2,6 @@
 
 use eventstream_core::acks::{Ack, AckStatus};
 use eventstream_core::frame::{FLAG_ACK, LENGTH_BYTES, ParsedFrame};
-use eventstream_core::runtime::clock::Nanos;
 use eventstream_ingest::Intake;
 use eventstream_ingest::intake::miscount;
 use eventstream_metrics::{Counter, MalformedReason};
@@ -41,11 +40,11 @@ impl Reader {
 
     /// Publishes the frames that a scan found in the open slot. Returns the number of bytes sealed. If there were no
     /// events, no bytes are sealed, so the next read overwrites them.
-    pub(super) fn publish(&mut self, c: &mut Connection, intake: &mut Intake, scan: &Scan, now: Nanos) -> usize {
+    pub(super) fn publish(&mut self, c: &mut Connection, intake: &mut Intake, scan: &Scan) -> usize {
         let Scan { consumed, ack_requests, cluster_ack_requests, .. } = *scan;
         self.acks.add_to_cluster(cluster_ack_requests);
         c.position += consumed as u64;
-        c.last_active = now;
+        c.last_active = self.now;
         let first = self.add_ack_requests(c, intake, ack_requests);
         let Some(open) = self.open.as_mut().filter(|_| !self.frames.is_empty()) else {
             self.refused.clear();
@@ -61,7 +60,7 @@ impl Reader {
         if let Some(lines) = &mut c.lines {
             lines.note_events(&mut self.frames);
         }
-        intake.stream(None, open, consumed, &self.frames, c.number, now);
+        intake.stream(None, open, consumed, &self.frames, c.number, self.now);
         self.count_accepted(c, intake);
         let typical = (consumed / self.frames.len()) as u32;
         c.frame_bytes = c.frame_bytes - c.frame_bytes / 4 + typical / 4;
@@ -124,14 +123,8 @@ impl Reader {
     }
 
     /// Publishes complete frames that were left in the reassembly buffer for lack of credit.
-    pub(super) fn publish_buffered(
-        &mut self,
-        c: &mut Connection,
-        intake: &mut Intake,
-        now: Nanos,
-        left: &mut usize,
-    ) -> Step {
-        if !self.ensure_slot(intake, c.partial.len(), now) {
+    pub(super) fn publish_buffered(&mut self, c: &mut Connection, intake: &mut Intake, left: &mut usize) -> Step {
+        if !self.ensure_slot(intake, c.partial.len()) {
             return Step::Done(Outcome::NoRoom);
         }
         let mut buffer = std::mem::take(&mut c.partial);
@@ -148,7 +141,7 @@ impl Reader {
             hello_response: &self.hello_response,
             subscriptions: self.subscriptions.as_ref(),
             refused: &mut self.refused,
-            now,
+            now: self.now,
         };
         // Scan the buffer in place, and copy only the frames that can be published now to the slot.
         let scan = scan(self.reassembly.bytes(&buffer), c, context);
@@ -156,7 +149,7 @@ impl Reader {
         if let Some(open) = self.open.as_mut().filter(|_| !self.frames.is_empty()) {
             intake.pool.spare_mut(open)[..consumed].copy_from_slice(&self.reassembly.bytes(&buffer)[..consumed]);
         }
-        self.publish(c, intake, &scan, now);
+        self.publish(c, intake, &scan);
         self.reassembly.consume(&mut buffer, consumed);
         c.partial = buffer;
         *left -= consumed.min(*left);
@@ -165,13 +158,7 @@ impl Reader {
 
     /// Consumes only the peeked bytes that can be published immediately. Used when no reassembly memory is available.
     /// The remaining bytes stay in the socket until more data arrives or memory is freed.
-    pub(super) fn publish_peeked(
-        &mut self,
-        c: &mut Connection,
-        intake: &mut Intake,
-        now: Nanos,
-        peeked: Peeked,
-    ) -> Step {
+    pub(super) fn publish_peeked(&mut self, c: &mut Connection, intake: &mut Intake, peeked: Peeked) -> Step {
         let Peeked { front, count, all } = peeked;
         let Some(open) = self.open.as_mut() else { return Step::Done(Outcome::NoRoom) };
         intake.pool.spare_mut(open)[..front].copy_from_slice(self.reassembly.bytes(&c.partial));
@@ -190,7 +177,7 @@ impl Reader {
                 _ => break,
             }
         }
-        self.publish(c, intake, &scan, now);
+        self.publish(c, intake, &scan);
         self.reassembly.consume(&mut c.partial, consumed.min(front));
         match &scan.stop {
             Stop::Incomplete { needed, .. } if *needed <= intake.pool.slot_bytes() => {
