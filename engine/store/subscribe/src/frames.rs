@@ -140,7 +140,7 @@ pub(crate) struct Acceptance {
     pub log: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub bridge_reports: bool,
-    /// Offsets from before a bridge's last edit, with their filter, if they have one, and their `where`, if it is known.
+    /// Offsets from before a bridge's last edit, with their filter, if any, and their `where`, if it is known.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub selections: Vec<(Range<u64>, Option<String>, Option<String>)>,
     /// The UNIX time at which an operator last moved the consumer, or 0.

@@ -131,7 +131,8 @@ async fn accept<S: Server + Clone>(
             accepted = listener.accept() => match accepted {
                 Ok((socket, client)) => {
                     let evicted = unfinished.add(shared);
-                    clients.spawn(serve_client(socket, client, shared.clone(), to.clone(), None, stage.clone(), evicted));
+                    let serve = serve_client(socket, client, shared.clone(), to.clone(), None, stage.clone(), evicted);
+                    clients.spawn(serve);
                 }
                 // The error affects either one connection or the whole process. In the latter case, clients wait in the
                 // backlog.

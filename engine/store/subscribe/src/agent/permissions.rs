@@ -50,13 +50,11 @@ impl DeliveryAgent {
         let Some(client) = self.clients.get(&connection) else { return };
         let refused = client.subs.iter().find_map(|(sub, of)| {
             let key = (connection, *sub);
-            let checked = match self.fan_outs.get(of.fan_out) {
-                Some(fan_out) => check_permissions(client, &fan_out.kind.filter, None),
-                None => self
-                    .durable
-                    .filter_and_name(key)
-                    .map(|(filter, name)| check_permissions(client, filter, Some(name)))?,
+            let (filter, name) = match self.fan_outs.get(of.fan_out) {
+                Some(fan_out) => (&fan_out.kind.filter, None),
+                None => self.durable.filter_and_name(key).map(|(filter, name)| (filter, Some(name)))?,
             };
+            let checked = check_permissions(client, filter, name);
             Some((*sub, checked.and_then(|()| self.durable.check_member(key, &*identity)).err()?))
         });
         let Some((sub, refusal)) = refused.or_else(|| self.searches.refusal(connection, client)) else { return };
