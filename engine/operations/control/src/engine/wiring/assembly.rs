@@ -11,16 +11,19 @@ use eventstream_dispatch::TrafficSample;
 use eventstream_dispatch::trace::Trace;
 use eventstream_nic::XskReady;
 
+use super::dead_letters::DeadLetterLinks;
 use super::observe::Observers;
 use super::reserved::Reserved;
 use super::{Context, LOG_TARGET, PlacedAgent};
 use crate::engine::EngineError;
+use crate::topology::DEAD_LETTER;
 
-#[derive(Default)]
 pub(super) struct Assembly {
     pools: BTreeMap<String, FramePool>,
     /// The agents by runner index and position.
     agents: BTreeMap<(usize, usize), Box<dyn Agent>>,
+    pub frames: Frames,
+    pub letters: DeadLetterLinks,
     pub observers: Observers,
     pub samples: Vec<spsc::Consumer<TrafficSample>>,
     pub shed_notes: Vec<spsc::Consumer<ShedNote>>,
@@ -29,28 +32,33 @@ pub(super) struct Assembly {
 
 impl Assembly {
     /// Maps every pool of the plan on its NUMA node. The UMEMs exist already, and have the lowest pool indexes.
-    pub fn new(
-        context: &Context<'_>,
-        xsk: &[XskReady],
-        reserved: &mut Reserved,
-    ) -> Result<(Self, Frames), EngineError> {
-        let mut new = Self::default();
+    pub fn new(context: &Context<'_>, xsk: &[XskReady], reserved: &mut Reserved) -> Result<Self, EngineError> {
+        let mut pools = BTreeMap::new();
+        let mut observers = Observers::default();
         for ready in xsk {
             let bytes = ready.pool.memory().bytes() as u64;
-            new.observers.memory(&format!("xdp-{}", ready.agent), bytes, ready.huge_pages, ready.placement.clone());
+            observers.memory(&format!("xdp-{}", ready.agent), bytes, ready.huge_pages, ready.placement.clone());
         }
         // The plan limits the number of pools to what an index can hold.
         for (index, plan) in (xsk.len()..).zip(context.run.plan.pools.iter().filter(|pool| !pool.is_umem())) {
             let (region, placement) = reserved.take_region(plan)?;
             let is_huge = region.backing() == Backing::HugePages;
-            new.observers.memory(&plan.owner, plan.slots * plan.slot_bytes, is_huge, placement);
+            observers.memory(&plan.owner, plan.slots * plan.slot_bytes, is_huge, placement);
             let spec = PoolSpec { slot_bytes: plan.slot_bytes as usize, reliable: plan.is_reliable() };
-            new.pools.insert(plan.owner.clone(), FramePool::new(index as u8, region, &spec));
+            pools.insert(plan.owner.clone(), FramePool::new(index as u8, region, &spec));
         }
-        let mut pools: Vec<&FramePool> = xsk.iter().map(|ready| &ready.pool).chain(new.pools.values()).collect();
-        pools.sort_by_key(|pool| pool.index());
-        let frames = Frames::new(&pools);
-        Ok((new, frames))
+        let mut by_index: Vec<&FramePool> = xsk.iter().map(|ready| &ready.pool).chain(pools.values()).collect();
+        by_index.sort_by_key(|pool| pool.index());
+        Ok(Self {
+            frames: Frames::new(&by_index),
+            pools,
+            agents: BTreeMap::new(),
+            letters: DeadLetterLinks::new(context),
+            observers,
+            samples: Vec::new(),
+            shed_notes: Vec::new(),
+            traces: Vec::new(),
+        })
     }
 
     /// Takes a pool that the caller registers with the observers.
@@ -78,7 +86,8 @@ impl Assembly {
     pub fn spawn(&mut self, context: &Context<'_>) -> Result<Vec<RunnerHandle>, EngineError> {
         let is_missing = |agent: &&PlacedAgent| !self.agents.contains_key(&(agent.runner_index, agent.position));
         let missing = context.agents(|_| true).into_iter().find(is_missing).map(|agent| &agent.name);
-        if let Some(name) = missing.or(self.pools.keys().next()) {
+        let unread_letters = (!self.letters.consumers.is_empty()).then_some(DEAD_LETTER);
+        if let Some(name) = missing.or(self.pools.keys().next()).map(String::as_str).or(unread_letters) {
             return Err(EngineError(format!("{name} is planned but was not built. This is a bug, please report it")));
         }
         let mut handles = Vec::new();

@@ -17,7 +17,7 @@ use eventstream_cluster::{LogOptions, NodeOptions, read_identity};
 use eventstream_config::{Config, DedupScope};
 use eventstream_core::acks::{AckSender, AckStatus, AcksWanted};
 use eventstream_core::frame::{Class, Priority, Transport};
-use eventstream_core::memory::{Event, Frames};
+use eventstream_core::memory::Event;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::RunnerHandle;
 use eventstream_core::runtime::clock::Nanos;
@@ -35,7 +35,6 @@ use eventstream_worker::{Handlers, Output, QueueGauge, Worker, WorkerSpec};
 
 use super::acks::ClusterAcks;
 use super::cluster_address::listen_address;
-use super::dead_letters::DeadLetterLinks;
 use super::observe::Edge;
 use super::{Assembly, Context, PlacedAgent, workers};
 use crate::engine::EngineError;
@@ -122,14 +121,13 @@ impl Clustering {
         context: &Context<'_>,
         assembly: &mut Assembly,
         dispatcher: &PlacedAgent,
-        frames: &Frames,
     ) -> Result<ReplicatedRoute, EngineError> {
         let spill = SpillPool::new(assembly.pool(&cluster_spill(&dispatcher.name))?);
         let name = format!("{} -> {NAME}", dispatcher.name);
         let (waker, waits) = (Some(context.cluster_runner.waker.clone()), Some(self.waits.clone()));
         let (spec, ring) = workers::ring(context.config, assembly, name, Class::Transactional, waker, waits);
         self.rings.push(ring);
-        let (topics, node, link) = (self.topics.clone(), self.node.clone(), Link::new(spec, frames));
+        let (topics, node, link) = (self.topics.clone(), self.node.clone(), Link::new(spec, &assembly.frames));
         Ok(ReplicatedRoute { topics, has_leader: Box::new(move || node.has_leader()), link, spill })
     }
 
@@ -138,7 +136,8 @@ impl Clustering {
         self,
         context: &Context<'_>,
         assembly: &mut Assembly,
-        ClusterParts { frames, letters, acks, readers }: ClusterParts<'_, '_>,
+        acks: ClusterAcks,
+        readers: Option<LogReaders>,
         handlers: &mut dyn Handlers,
     ) -> Result<(RunnerHandle, ClusterNode), EngineError> {
         let Self { node, listener, tls, view, rings, waits, .. } = self;
@@ -147,11 +146,9 @@ impl Clustering {
         let (pipeline, (sender, forwarded)) = (PipelineState::default(), channel());
         let parser = context.parser(Transport::Udp, Priority::Critical);
         let (ring, events) = spsc::ring(RING_DEPTH);
-        let (name, probe) = (format!("{ADMISSION} -> {WORKER}"), ring.depth());
+        let name = format!("{ADMISSION} -> {WORKER}");
         // This ring does not count as load: its events already count in other queues, on this node or another.
-        assembly
-            .observers
-            .queue(Edge::Worker(Class::Transactional), name, u64::MAX, move || (probe.len(), probe.item_count()));
+        assembly.observers.ring(Edge::Worker(Class::Transactional), name, u64::MAX, ring.depth());
         let admission = Admission::new(AdmissionSpec {
             node: node.clone(),
             forwarded,
@@ -177,8 +174,8 @@ impl Clustering {
             name: WORKER.into(),
             class: Class::Transactional,
             rings: vec![events],
-            frames: frames.clone(),
-            dead_letters: letters.disk_sender(assembly, WORKER),
+            frames: assembly.frames.clone(),
+            dead_letters: assembly.disk_letter_sender(context, WORKER),
             acks: AckSender::new(Vec::new(), wanted).with_forwarded(acks.worker),
             claimer: None,
             retries: Some(workers::retry_queue(config, assembly.pool(CLUSTER_RETRY)?)),
@@ -197,11 +194,11 @@ impl Clustering {
         let proposer = Proposer::new(records, ordinals, node.clone(), pipeline.clone(), entry_bytes_max, waker.clone());
         let forwarding = Forwarding::new(ForwardingSpec {
             rings,
-            frames: frames.clone(),
+            frames: assembly.frames.clone(),
             node: node.clone(),
             pipeline,
             acks: acks.forwarding,
-            dead_letters: letters.disk_sender(assembly, NAME),
+            dead_letters: assembly.disk_letter_sender(context, NAME),
             pool: assembly.pool(FORWARDING)?,
             parser,
             waits,
@@ -252,14 +249,6 @@ impl Clustering {
         let own = config.cluster.node.unwrap_or_default();
         Ok((runner, ClusterNode::start(options, (own, nodes), IdScope::new(config), node, sender)?))
     }
-}
-
-/// The parts of the engine that the replication pipeline depends on.
-pub(super) struct ClusterParts<'a, 'c> {
-    pub frames: &'a Frames,
-    pub letters: &'a mut DeadLetterLinks<'c>,
-    pub acks: ClusterAcks,
-    pub readers: Option<LogReaders>,
 }
 
 fn node_options(config: &Config, entry_bytes_max: usize) -> NodeOptions {

@@ -2,7 +2,6 @@
 
 use eventstream_config::Config;
 use eventstream_core::dead_letter::{ByteRing, DeadLetter, DeadLetterAgent, DeadLetterSender, Refusing, ShedBudget};
-use eventstream_core::memory::Frames;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::waker::Waker;
 use eventstream_storage::letters::OmittedPayloads;
@@ -11,64 +10,63 @@ use super::observe::Edge;
 use super::{Assembly, Context, PlacedAgent};
 use crate::topology::{DEAD_LETTER, DEAD_LETTER_LINK_DEPTH, Role};
 
-/// Creates the rings to the dead letter queue and collects their consumers.
-pub(super) struct DeadLetterLinks<'c> {
+/// The state that the rings to the dead letter queue share, and their consumers.
+pub(super) struct DeadLetterLinks {
     /// One budget for each dispatcher. Other agents use the first.
     budgets: Vec<ShedBudget>,
-    /// The agent that stores dead letters in memory. Without one, they go to the log's thread.
-    in_memory: Option<&'c PlacedAgent>,
-    log: &'c Waker,
     pub refusing: Refusing,
     pub consumers: Vec<spsc::Consumer<DeadLetter>>,
 }
 
-impl<'c> DeadLetterLinks<'c> {
-    pub fn new(context: &'c Context<'_>) -> Self {
-        Self {
-            budgets: ShedBudget::shared(
-                context.config.dlq.shed_bytes_per_s,
-                context.run.plan.count(Role::Dispatcher) as u64,
-            ),
-            in_memory: context.agents(|role| role == Role::DeadLetter).pop(),
-            log: &context.log_runner.waker,
-            refusing: Refusing::default(),
-            consumers: Vec::new(),
+impl DeadLetterLinks {
+    pub fn new(Context { config, run, .. }: &Context<'_>) -> Self {
+        let budgets = ShedBudget::shared(config.dlq.shed_bytes_per_s, run.plan.count(Role::Dispatcher) as u64);
+        Self { budgets, refusing: Refusing::default(), consumers: Vec::new() }
+    }
+}
+
+/// Returns the agent that stores dead letters in memory. Without one, they go to the log's thread.
+fn memory_agent<'c>(context: &'c Context<'_>) -> Option<&'c PlacedAgent> {
+    context.agents(|role| role == Role::DeadLetter).pop()
+}
+
+impl Assembly {
+    pub fn letter_sender(&mut self, context: &Context<'_>, from: &PlacedAgent) -> DeadLetterSender {
+        let sender = match memory_agent(context) {
+            Some(agent) => self.letter_link(&from.name, agent.waker_for(from)),
+            None => self.disk_letter_sender(context, &from.name),
+        };
+        match from.role {
+            Role::Dispatcher => sender.with_budget(self.letters.budgets[from.index].clone()),
+            _ => sender,
         }
     }
 
-    pub fn sender(&mut self, assembly: &mut Assembly, from: &PlacedAgent) -> DeadLetterSender {
-        let sender = match self.in_memory {
-            Some(agent) => self.link(assembly, &from.name, agent.waker_for(from)),
-            None => self.disk_sender(assembly, &from.name),
-        };
-        if from.role == Role::Dispatcher { sender.with_budget(self.budgets[from.index].clone()) } else { sender }
-    }
-
     /// Creates a sender for the on-disk queues. `label` names it in reports.
-    pub fn disk_sender(&mut self, assembly: &mut Assembly, label: &str) -> DeadLetterSender {
-        self.link(assembly, label, Some(self.log.clone())).to_disk(self.refusing.clone())
+    pub fn disk_letter_sender(&mut self, context: &Context<'_>, label: &str) -> DeadLetterSender {
+        self.letter_link(label, Some(context.log_runner.waker.clone())).to_disk(self.letters.refusing.clone())
     }
 
-    fn link(&mut self, assembly: &mut Assembly, label: &str, waker: Option<Waker>) -> DeadLetterSender {
+    fn letter_link(&mut self, label: &str, waker: Option<Waker>) -> DeadLetterSender {
         let (producer, consumer) = spsc::ring(DEAD_LETTER_LINK_DEPTH as usize);
-        let (name, probe) = (format!("{label} -> {DEAD_LETTER}"), producer.depth());
-        assembly
-            .observers
-            .queue(Edge::DeadLetter, name, DEAD_LETTER_LINK_DEPTH, move || (probe.len(), probe.item_count()));
-        self.consumers.push(consumer);
-        DeadLetterSender::new(producer, self.budgets[0].clone(), waker)
+        let name = format!("{label} -> {DEAD_LETTER}");
+        self.observers.ring(Edge::DeadLetter, name, DEAD_LETTER_LINK_DEPTH, producer.depth());
+        self.letters.consumers.push(consumer);
+        DeadLetterSender::new(producer, self.letters.budgets[0].clone(), waker)
     }
 
     /// Builds the agent that stores dead letters in memory.
-    pub fn store_in_memory(self, Config { dlq, .. }: &Config, assembly: &mut Assembly, frames: &Frames) {
-        let Some(placed) = self.in_memory else { return };
+    pub fn store_letters_in_memory(&mut self, context: &Context<'_>) {
+        let Some(placed) = memory_agent(context) else { return };
         // Size the record limit for an average record of 64 bytes.
         let ring = |bytes: u64| ByteRing::new(bytes as usize, (bytes / 64) as usize);
-        let (failed, shed) = (ring(dlq.failed_memory_bytes), ring(dlq.shed_memory_bytes));
-        let agent = DeadLetterAgent::new(placed.name.clone(), self.consumers, failed, shed, frames.clone());
-        assembly.observers.blocks.push(agent.counters().block());
-        assembly.observers.dead_letters = Some(agent.gauges());
-        assembly.add(placed, Box::new(agent));
+        let failed = ring(context.config.dlq.failed_memory_bytes);
+        let shed = ring(context.config.dlq.shed_memory_bytes);
+        let links = std::mem::take(&mut self.letters.consumers);
+        let agent = DeadLetterAgent::new(placed.name.clone(), links, failed, shed, self.frames.clone());
+        self.observers.blocks.push(agent.counters().block());
+        self.observers.dead_letters = Some(agent.gauges());
+        self.add(placed, Box::new(agent));
     }
 }
 

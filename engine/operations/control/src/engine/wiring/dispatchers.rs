@@ -6,7 +6,7 @@ use eventstream_collect::senders::Loss;
 use eventstream_config::Config;
 use eventstream_core::acks::AckSender;
 use eventstream_core::frame::{Class, Priority, Transport};
-use eventstream_core::memory::{Event, FramePool, Frames};
+use eventstream_core::memory::{Event, FramePool};
 use eventstream_core::overload::BacklogGauges;
 use eventstream_core::queue::mpsc;
 use eventstream_core::runtime::clock::Nanos;
@@ -17,7 +17,6 @@ use eventstream_dispatch::{
 use eventstream_ingest::inputs::InputCell;
 
 use super::cluster::Clustering;
-use super::dead_letters::DeadLetterLinks;
 use super::observe::Edge;
 use super::reserved::Reserved;
 use super::sources::Sources;
@@ -29,10 +28,8 @@ pub(super) struct DispatcherParts<'a, 'c> {
     pub agents: Vec<(&'c PlacedAgent, AckSender)>,
     pub links: Vec<Vec<Link>>,
     pub reserved: Reserved,
-    pub frames: &'a Frames,
     pub sources: &'a Sources<'c>,
     pub inputs: &'a Arc<InputCell>,
-    pub letters: &'a mut DeadLetterLinks<'c>,
     pub clustering: Option<&'a mut Clustering>,
 }
 
@@ -45,7 +42,6 @@ pub(super) struct Dispatchers<'c> {
     pub ingest: Vec<QueueEnd<'c>>,
     /// The end for replayed dead letters, if they are stored on disk.
     pub replay: Option<QueueEnd<'c>>,
-    pub backlogs: Vec<Arc<BacklogGauges>>,
 }
 
 /// Returns the positions, in data path order, of the ingest agents that a dispatcher serves.
@@ -72,7 +68,7 @@ pub(super) fn build<'c>(
     assembly: &mut Assembly,
     parts: DispatcherParts<'_, 'c>,
 ) -> Result<Dispatchers<'c>, EngineError> {
-    let DispatcherParts { agents, links, mut reserved, frames, sources, inputs, letters, mut clustering } = parts;
+    let DispatcherParts { agents, links, mut reserved, sources, inputs, mut clustering } = parts;
     let (config, plan) = (context.config, &context.run.plan);
     let (mut ingest, mut replay) = (Vec::new(), None);
     let shared = SharedBacklog::new(backlog_slots(config, agents.len()) as usize, agents.len());
@@ -89,18 +85,18 @@ pub(super) fn build<'c>(
             (probe.len(), probe.item_count())
         });
         let [realtime, transactional, batch] = Class::ALL.map(|class| assembly.pool(&format!("{name} spill {class}")));
-        let route = clustering.as_mut().map(|clustering| clustering.route(context, assembly, agent, frames));
-        let (sampler, samples) = Sampler::new(frames.clone());
+        let route = clustering.as_mut().map(|clustering| clustering.route(context, assembly, agent));
+        let (sampler, samples) = Sampler::new(assembly.frames.clone());
         assembly.samples.push(samples);
         let dispatcher = Dispatcher::new(DispatcherSpec {
             name: name.clone(),
             queue,
             links,
             spill: [realtime?, transactional?, batch?].map(SpillPool::new),
-            frames: frames.clone(),
+            frames: assembly.frames.clone(),
             topics: context.topics.clone(),
             state: context.run.state.clone(),
-            dead_letters: letters.sender(assembly, agent),
+            dead_letters: assembly.letter_sender(context, agent),
             acks,
             dedup: config.dedup.by_class(),
             gaps: gap_tracker(inputs),
@@ -122,7 +118,7 @@ pub(super) fn build<'c>(
     }
     ingest.sort_by_key(|(position, _)| *position);
     let ingest = ingest.into_iter().map(|(_, end)| end).collect();
-    Ok(Dispatchers { ingest, replay, backlogs: assembly.observers.backlogs.clone() })
+    Ok(Dispatchers { ingest, replay })
 }
 
 /// Returns an agent's counts of the events that it drops for this `reason`, which go to the lists of senders.

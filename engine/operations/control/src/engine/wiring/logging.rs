@@ -8,9 +8,7 @@ use std::time::SystemTime;
 use eventstream_config::storage_options::letter_options;
 use eventstream_config::{Compression, FsyncPolicy};
 use eventstream_core::acks::AckStatus;
-use eventstream_core::dedup::DedupTable;
 use eventstream_core::frame::{Class, Priority, Transport};
-use eventstream_core::memory::Frames;
 use eventstream_core::runtime::DrainStatus;
 use eventstream_core::runtime::agent::Agent;
 use eventstream_core::runtime::clock::unix_now;
@@ -29,7 +27,7 @@ use eventstream_storage::{
 use eventstream_subscribe::durable::{Saved, Store};
 
 use super::acks::LetterAcks;
-use super::dead_letters::{DeadLetterLinks, omit_payloads};
+use super::dead_letters::omit_payloads;
 use super::dispatchers::QueueEnd;
 use super::{Assembly, Context, PlacedAgent, disk_space, linger, maintenance, spools};
 use crate::engine::EngineError;
@@ -57,18 +55,6 @@ pub(super) struct Logging {
     linger_start: Arc<AtomicU64>,
     /// Receives the events that a consumer group failed to process.
     consumers: Option<ConsumerLetterReceiver>,
-}
-
-/// The parts of the other stages that the writers need.
-pub(super) struct WriterParts<'a> {
-    pub frames: &'a Frames,
-    pub letters: DeadLetterLinks<'a>,
-    pub acks: LetterAcks,
-    pub replay: QueueEnd<'a>,
-    pub claims: Option<Arc<DedupTable>>,
-    /// The log's readers, which are woken when records become durable.
-    pub readers: Option<LogReaders>,
-    pub spools: Option<[Spool; 2]>,
 }
 
 impl From<StorageError> for EngineError {
@@ -211,11 +197,15 @@ impl Logging {
     }
 
     /// Builds the agents of the log's thread, which may block. Also returns the handle for dead letter commands.
+    /// Call this once all senders of dead letters exist. `readers` are woken when records become durable.
     pub fn into_writers(
         self,
         context: &Context<'_>,
         assembly: &mut Assembly,
-        WriterParts { frames, letters, acks, replay: (dispatcher, queue), claims, readers, spools }: WriterParts<'_>,
+        acks: LetterAcks,
+        (dispatcher, queue): QueueEnd<'_>,
+        readers: Option<LogReaders>,
+        spools: Option<[Spool; 2]>,
     ) -> Result<(Vec<Box<dyn Agent>>, LetterControl), EngineError> {
         let other_views = [&self.former[..], &[self.failed.log().view(), self.shed.log().view()]].concat();
         let Self { mut streams, failed, shed, directory, inlets, waker, consumers, .. } = self;
@@ -249,13 +239,13 @@ impl Logging {
         omit_payloads(&observers.omitted_payloads, &[context.config]);
         let [failed, shed] = [failed, shed].map(|queue| queue.omitting(observers.omitted_payloads.clone()));
         let mut letters = LetterAgent::new(LetterAgentSpec {
-            links: letters.consumers,
+            links: std::mem::take(&mut assembly.letters.consumers),
             consumers,
             failed,
             shed,
-            frames: frames.clone(),
-            refusing: letters.refusing,
-            claims,
+            frames: assembly.frames.clone(),
+            refusing: assembly.letters.refusing.clone(),
+            claims: observers.dedup.clone(),
             acks: acks.sender,
             frame_bytes: context.config.limits.frame_bytes as usize,
             replay: Some((replay, replay_drain)),

@@ -61,16 +61,15 @@ use eventstream_worker::Handlers;
 use self::acks::AckRings;
 use self::assembly::Assembly;
 use self::broadcast::Buffers;
-use self::cluster::{ClusterNode, ClusterParts, Clustering};
+use self::cluster::{ClusterNode, Clustering};
 use self::context::{Context, PlacedAgent};
-use self::dead_letters::DeadLetterLinks;
 use self::dispatchers::{DispatcherParts, Dispatchers};
 use self::handlers::WiredHandlers;
 use self::inputs::InputPorts;
-use self::logging::{Logging, WriterParts};
+use self::logging::Logging;
 use self::observe::Observers;
 use self::reserved::Reserved;
-use self::sources::{ClientParts, IngestParts, Ports};
+use self::sources::{ClientParts, Ports};
 use self::subscriptions::Subscribing;
 use self::topics::ReloadableTopics;
 use self::workers::WorkerParts;
@@ -169,7 +168,7 @@ pub(crate) fn build(
     let Credentials { certificates, admin_tls, access } = credentials;
     let context = &Context::new(config, run)?;
     let (directory, log_id) = Logging::lock(context)?.unzip();
-    let (mut finished, ref frames) = Assembly::new(context, &xsk, &mut reserved)?;
+    let mut finished = Assembly::new(context, &xsk, &mut reserved)?;
     let assembly = &mut finished;
     let spools = spools::open(run, directory.as_ref(), &mut assembly.observers.spools)?;
 
@@ -206,8 +205,7 @@ pub(crate) fn build(
     let mut subscribing = requests.map(open).transpose()?;
     let previous_ids = previous.and_then(State::take_ids);
     let claimers = deduplication::claimers(context, reserved.claimers.take(), previous_ids, log.as_ref())?;
-    let claims = claimers.first().map(|claimer| claimer.table().clone());
-    assembly.observers.dedup = claims.clone();
+    assembly.observers.dedup = claimers.first().map(|claimer| claimer.table().clone());
 
     // The next steps consume saved state. They fail only if memory, threads or descriptors run out.
     rollback.into_iter().for_each(RunRollback::cancel);
@@ -216,13 +214,10 @@ pub(crate) fn build(
     let summaries = decoding::start(context, &inputs, log.as_ref(), &searches, cluster.clone())?;
     let senders = log.as_ref().map(|log| SenderFile::restore(log.directory(), &inputs.cell));
 
-    let mut letters = DeadLetterLinks::new(context);
     let parts = WorkerParts {
         agents: acks.workers,
         claimers,
-        frames,
         inputs: &inputs.cell,
-        letters: &mut letters,
         log: log.as_mut(),
         subscribing: subscribing.as_mut(),
         buffers: &mut buffers,
@@ -233,25 +228,20 @@ pub(crate) fn build(
         agents: acks.dispatchers,
         links,
         reserved,
-        frames,
         sources: &sources,
         inputs: &inputs.cell,
-        letters: &mut letters,
         clustering: clustering.as_mut(),
     };
-    let Dispatchers { ingest: queues, replay, backlogs } = dispatchers::build(context, assembly, parts)?;
+    let Dispatchers { ingest: queues, replay } = dispatchers::build(context, assembly, parts)?;
     let is_only_logged = log.is_some() && cluster.is_none() && !handlers.are_custom() && config.broadcast.is_empty();
-    let parts = IngestParts { queues, backlogs, frames, letters: &mut letters, inputs: &inputs, is_only_logged };
-    sources.build(context, assembly, parts);
+    sources.build(context, assembly, queues, &inputs, is_only_logged);
 
-    let parts = ClusterParts { frames, letters: &mut letters, acks: acks.cluster, readers: readers.clone() };
-    let spawned = clustering.map(|clustering| clustering.spawn(context, assembly, parts, handlers));
+    let spawned = clustering.map(|parts| parts.spawn(context, assembly, acks.cluster, readers.clone(), handlers));
     let (cluster_runner, node) = spawned.transpose()?.unzip();
     let (writers, dead_letters) = if let Some((log, replay)) = log.zip(replay) {
-        let parts = WriterParts { frames, letters, acks: acks.letters, replay, claims, readers, spools };
-        Some(log.into_writers(context, assembly, parts)?).unzip()
+        Some(log.into_writers(context, assembly, acks.letters, replay, readers, spools)?).unzip()
     } else {
-        letters.store_in_memory(config, assembly, frames);
+        assembly.store_letters_in_memory(context);
         (None, None)
     };
     if let Some((cluster, gauges)) = cluster.as_ref().zip(assembly.observers.dead_letters.clone()) {

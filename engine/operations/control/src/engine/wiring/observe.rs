@@ -10,6 +10,7 @@ use eventstream_core::dedup::DedupTable;
 use eventstream_core::frame::Class;
 use eventstream_core::memory::{FramePool, Placement, Policy, PoolGauges};
 use eventstream_core::overload::BacklogGauges;
+use eventstream_core::queue::spsc::Depth;
 use eventstream_core::runtime::DrainStatus;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_ingest::pktgen;
@@ -165,6 +166,17 @@ impl Observers {
         depth: impl Fn() -> (u64, u64) + Send + Sync + 'static,
     ) -> &mut DepthProbe {
         self.depths.push_mut(DepthProbe { edge, name, capacity, read: Box::new(depth), waits: None })
+    }
+
+    /// Like [`queue`](Self::queue), for a single ring.
+    pub fn ring<T: Send + 'static>(
+        &mut self,
+        edge: Edge,
+        name: String,
+        capacity: u64,
+        depth: Depth<T>,
+    ) -> &mut DepthProbe {
+        self.queue(edge, name, capacity, move || (depth.len(), depth.item_count()))
     }
 
     pub fn overflow_pool(&mut self, owner: &str, pool: &FramePool) {

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use eventstream_collect::copies::CopyThread;
 use eventstream_config::Config;
 use eventstream_core::frame::{Priority, Transport};
-use eventstream_core::memory::{FramePool, Frames};
-use eventstream_core::overload::BacklogGauges;
+use eventstream_core::memory::FramePool;
 use eventstream_core::queue::Feedback;
 use eventstream_core::runtime::IdleStrategy;
 use eventstream_core::runtime::clock::Nanos;
@@ -26,7 +25,6 @@ use eventstream_server::{
 use eventstream_subscribe::SubscriptionLink;
 
 use super::cluster::Clustering;
-use super::dead_letters::DeadLetterLinks;
 use super::dispatchers::QueueEnd;
 use super::down_inputs::DownInputs;
 use super::inputs::{AgentQueues, InputPorts};
@@ -62,17 +60,6 @@ pub(super) struct ClientParts<'a> {
     pub log_id: Option<String>,
     pub subscriptions: Option<&'a SubscriptionLink>,
     pub clustering: Option<&'a Clustering>,
-}
-
-/// The parts of the later stages that the ingest agents need.
-pub(super) struct IngestParts<'a, 'c> {
-    pub queues: Vec<QueueEnd<'c>>,
-    pub backlogs: Vec<Arc<BacklogGauges>>,
-    pub frames: &'a Frames,
-    pub letters: &'a mut DeadLetterLinks<'c>,
-    pub inputs: &'a InputPorts,
-    /// Whether the local log is the first to expose the events, so that they may wait for its next sync.
-    pub is_only_logged: bool,
 }
 
 enum Socket {
@@ -220,9 +207,16 @@ impl Sources<'_> {
         })
     }
 
-    /// Builds the ingest agents.
-    pub fn build(self, context: &Context<'_>, assembly: &mut Assembly, parts: IngestParts<'_, '_>) {
-        let IngestParts { queues, backlogs, frames, letters, inputs, is_only_logged } = parts;
+    /// Builds the ingest agents. With `is_only_logged`, the local log is the first to expose the events, so they may
+    /// wait for its next sync.
+    pub fn build(
+        self,
+        context: &Context<'_>,
+        assembly: &mut Assembly,
+        queues: Vec<QueueEnd<'_>>,
+        inputs: &InputPorts,
+        is_only_logged: bool,
+    ) {
         let config = context.config;
         for ((agent, socket, pool), (dispatcher, queue)) in self.agents.into_iter().zip(queues) {
             let (transport, max_priority) = match socket {
@@ -246,12 +240,9 @@ impl Sources<'_> {
                 intake = for_datagrams(context, assembly, agent, intake);
             }
             intake = intake.with_outbox((agent.role == Role::Udp && agent.index == 0).then(|| {
-                OutboxReader::new(
-                    inputs.decoding(),
-                    letters.sender(assembly, agent),
-                    frames.clone(),
-                    vec![backlogs[dispatcher.index].clone()],
-                )
+                let letters = assembly.letter_sender(context, agent);
+                let backlogs = vec![assembly.observers.backlogs[dispatcher.index].clone()];
+                OutboxReader::new(inputs.decoding(), letters, assembly.frames.clone(), backlogs)
             }));
             match socket {
                 Socket::Xdp(backend) => {

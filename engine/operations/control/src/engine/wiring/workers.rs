@@ -9,7 +9,7 @@ use eventstream_core::acks::{AckSender, AckStatus};
 use eventstream_core::counters::Counter;
 use eventstream_core::dedup::Claimer;
 use eventstream_core::frame::Class;
-use eventstream_core::memory::{Event, FramePool, Frames};
+use eventstream_core::memory::{Event, FramePool};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::waker::Waker;
@@ -22,7 +22,6 @@ use eventstream_worker::{
 };
 
 use super::broadcast::Buffers;
-use super::dead_letters::DeadLetterLinks;
 use super::dispatchers::dropped_events;
 use super::logging::Logging;
 use super::observe::Edge;
@@ -35,9 +34,7 @@ pub(super) struct WorkerParts<'a, 'c> {
     pub agents: Vec<(&'c PlacedAgent, Class, AckSender)>,
     /// One claimer for each worker that deduplicates.
     pub claimers: Vec<Claimer>,
-    pub frames: &'a Frames,
     pub inputs: &'a Arc<InputCell>,
-    pub letters: &'a mut DeadLetterLinks<'c>,
     pub log: Option<&'a mut Logging>,
     pub subscribing: Option<&'a mut Subscribing>,
     pub buffers: &'a mut Buffers,
@@ -50,7 +47,7 @@ pub(super) fn build(
     parts: WorkerParts<'_, '_>,
     handlers: &mut dyn Handlers,
 ) -> Vec<Vec<Link>> {
-    let WorkerParts { agents, claimers, frames, inputs, letters, mut log, mut subscribing, buffers } = parts;
+    let WorkerParts { agents, claimers, inputs, mut log, mut subscribing, buffers } = parts;
     let (config, clock) = (context.config, &context.run.clock);
     let (mut claimers, claiming) = (claimers.into_iter(), claiming(config));
     let dispatchers = context.agents(|role| role == Role::Dispatcher);
@@ -66,12 +63,8 @@ pub(super) fn build(
             let (spec, ring) = ring(config, assembly, name, class, waker, feed.as_ref().map(LogProducer::waits));
             let marker = |_| Marker::new(clock.clone(), config.tracing.events_per_s);
             let (marker, mark_ring) = config.tracing.endpoint.as_ref().map(marker).unzip();
-            links.push(
-                Link::new(spec, frames)
-                    .paced(is_paced)
-                    .with_marker(marker)
-                    .with_feed(feed.as_ref().map(LogProducer::progress)),
-            );
+            let link = Link::new(spec, &assembly.frames).paced(is_paced).with_marker(marker);
+            links.push(link.with_feed(feed.as_ref().map(LogProducer::progress)));
             rings.push(ring);
             marks.extend(mark_ring);
         }
@@ -86,8 +79,8 @@ pub(super) fn build(
             name: agent.name.clone(),
             class,
             rings,
-            frames: frames.clone(),
-            dead_letters: letters.sender(assembly, agent),
+            frames: assembly.frames.clone(),
+            dead_letters: assembly.letter_sender(context, agent),
             acks,
             claimer: if claiming[class as usize] { claimers.next() } else { None },
             // The plan has these pools only for the workers that need them.
@@ -131,9 +124,7 @@ pub(super) fn ring(
 ) -> (LinkSpec, spsc::Consumer<Event>) {
     let depth = u64::from(config.queues.spsc_depth);
     let (producer, consumer) = spsc::ring(depth as usize);
-    let probe = producer.depth();
-    assembly.observers.queue(Edge::Worker(class), name, depth, move || (probe.len(), probe.item_count())).waits =
-        waits.clone();
+    assembly.observers.ring(Edge::Worker(class), name, depth, producer.depth()).waits = waits.clone();
     let reserved = if config.tcp.enabled { depth / 2 } else { 0 };
     // Critical events are rare, so this reserve covers a burst. After that, the worker drains them faster than they
     // arrive.
