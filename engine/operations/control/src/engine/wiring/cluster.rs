@@ -6,7 +6,7 @@ use std::error::Error;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 
 use eventstream_cluster::Directory;
@@ -74,7 +74,7 @@ pub(super) struct Clustering {
 
 /// The local cluster node. It outlives the engine's other threads, so that events in flight can still be replicated.
 pub(crate) struct ClusterNode {
-    keep_running: Arc<AtomicBool>,
+    /// No message is ever sent. Dropping this stops the node.
     stop_sender: Sender<()>,
     thread: JoinHandle<()>,
 }
@@ -331,20 +331,18 @@ impl ClusterNode {
         let listener = options.listener.try_clone().map_err(spawn_error)?;
         let bootstrap =
             BootstrapOptions { directory: options.directory.clone(), node, nodes, listener, tls: options.tls.clone() };
-        let keep_running = Arc::new(AtomicBool::new(true));
-        let ((stop_sender, stop_receiver), thread_keep_running) = (channel(), keep_running.clone());
+        let (stop_sender, stop_receiver) = channel();
         let run = move || {
             // All cluster threads are spawned from this one and inherit its reduced privileges.
             threads::begin(ThreadWork::Files);
-            run(options, bootstrap, scope, &link, &forwarded, &stop_receiver, &thread_keep_running);
+            run(options, bootstrap, scope, &link, &forwarded, &stop_receiver);
         };
         let thread = std::thread::Builder::new().name("cluster-start".into()).spawn(run).map_err(spawn_error)?;
-        Ok(Self { keep_running, stop_sender, thread })
+        Ok(Self { stop_sender, thread })
     }
 
     /// Transfers leadership to another node, then stops this node.
     pub fn stop(self) {
-        self.keep_running.store(false, Ordering::Relaxed);
         drop(self.stop_sender);
         // If the thread panicked, the panic hook has already logged it.
         let _ = self.thread.join();
@@ -358,15 +356,15 @@ fn run(
     link: &NodeLink,
     forwarded: &Sender<ForwardedEvents>,
     stop_receiver: &Receiver<()>,
-    keep_running: &AtomicBool,
 ) {
+    let is_wanted = || stop_receiver.try_recv() == Err(TryRecvError::Empty);
     let mut report_progress = |why: &str| {
         tracing::info!(target: LOG_TARGET, "the cluster has not been bootstrapped yet; replicated topics are waiting. {why}");
         link.note_startup(Ok(why.to_owned()));
     };
     let addresses = bootstrap.nodes.clone();
     let start = || -> Result<_, Box<dyn Error>> {
-        bootstrap::bootstrap(bootstrap, &|| keep_running.load(Ordering::Relaxed), &mut report_progress)?;
+        bootstrap::bootstrap(bootstrap, &is_wanted, &mut report_progress)?;
         let epoch = read_identity(&Directory::new(&options.directory)?)?.epoch;
         Ok(ScopedRecords { records: EventRecords { epoch }, scope }.start(options)?)
     };
@@ -385,11 +383,10 @@ fn run(
             driver.handle().operator().set_addresses(addresses);
             link.connect(driver.handle().clone());
             let _ = forwarded.send(events);
-            // No message is ever sent. This blocks until the sender is dropped at shutdown.
             let _ = stop_receiver.recv();
             driver.stop();
         }
-        Err(_) if !keep_running.load(Ordering::Relaxed) => {}
+        Err(_) if !is_wanted() => {}
         Err(error) => {
             link.note_startup(Err(error.to_string()));
             tracing::error!(
