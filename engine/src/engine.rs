@@ -19,7 +19,7 @@ pub struct Engine(inner::Engine);
 impl Engine {
     /// Returns a builder with the default configuration, and handlers that accept every event.
     pub fn builder() -> EngineBuilder<DefaultHandlers> {
-        EngineBuilder(inner::Engine::builder().handlers(DefaultHandlers::default()))
+        EngineBuilder(inner::Engine::builder())
     }
 
     /// Returns a handle for monitoring and controlling the engine from other threads.

@@ -25,12 +25,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use eventstream_config::Config;
-use eventstream_core::frame::Class;
-use eventstream_core::runtime::State;
 use eventstream_metrics::Report;
 use eventstream_server::access::Directory;
 use eventstream_server::tls::Prepared;
-use eventstream_worker::{CountingHandler, Handlers, SharedHandlers};
+use eventstream_worker::{DefaultHandlers, Handlers, SharedHandlers};
 use plane::ControlPlane;
 pub use plane::{Control, LogBarrier, ReloadError, Reloaded};
 use run::Run;
@@ -47,8 +45,7 @@ pub struct EngineError(pub String);
 /// Configures and starts an [`Engine`].
 pub struct EngineBuilder<F> {
     config: Config,
-    /// `None` selects [`DefaultHandlers`](eventstream_worker::DefaultHandlers).
-    handlers: Option<F>,
+    handlers: F,
     holds_clients: bool,
 }
 
@@ -63,8 +60,8 @@ pub struct Engine {
 
 impl Engine {
     /// Returns a builder with the default configuration and the default handler.
-    pub fn builder() -> EngineBuilder<fn(Class, usize) -> CountingHandler> {
-        EngineBuilder { config: Config::default(), handlers: None, holds_clients: false }
+    pub fn builder() -> EngineBuilder<DefaultHandlers> {
+        EngineBuilder { config: Config::default(), handlers: DefaultHandlers::default(), holds_clients: false }
     }
 
     /// Returns a handle for monitoring and controlling the engine from other threads.
@@ -119,7 +116,7 @@ impl<F: Handlers> EngineBuilder<F> {
     /// Sets the [handler factory](eventstream_worker::HandlerFactory). It is called once per worker, with the
     /// worker's class and index.
     pub fn handlers<G: Handlers>(self, handlers: G) -> EngineBuilder<G> {
-        EngineBuilder { config: self.config, handlers: Some(handlers), holds_clients: self.holds_clients }
+        EngineBuilder { config: self.config, handlers, holds_clients: self.holds_clients }
     }
 
     /// Delays accepting TCP clients, and the handlers' ticks, until [`Control::admit_clients`] is called, so that the
@@ -164,9 +161,4 @@ fn wait_until(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
         }
         std::thread::sleep(Duration::from_millis(1));
     }
-}
-
-/// Returns whether an operator may set this state.
-pub(crate) const fn is_operator_state(state: State) -> bool {
-    !matches!(state, State::Draining)
 }

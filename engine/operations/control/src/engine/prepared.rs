@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use eventstream_config::Config;
+use eventstream_config::{Config, Tls};
 use eventstream_core::memory::are_huge_pages_forbidden;
 use eventstream_core::runtime::Confinement;
 use eventstream_core::runtime::clock::Clock;
@@ -22,7 +22,7 @@ use eventstream_server::access::Directory;
 use eventstream_server::tls::{Prepared, TlsTasks, Tolerance};
 use eventstream_storage::StorageError;
 use eventstream_storage::directory::{DataDirectory, Owner};
-use eventstream_worker::{DefaultHandlers, Handlers};
+use eventstream_worker::Handlers;
 use rustix::event::{EventfdFlags, eventfd};
 
 use super::plane::restart::{Inheritance, Restarts};
@@ -69,7 +69,7 @@ impl<F: Handlers> EngineBuilder<F> {
     /// Runs the first step of [`start`](Self::start). `inherited` names the descriptors that the second step will get.
     pub fn prepare(mut self, inherited: &[String]) -> Result<PreparedEngine<F>, EngineError> {
         let config = &mut self.config;
-        config.places.has_custom_handlers = self.handlers.as_ref().is_some_and(F::are_custom);
+        config.places.has_custom_handlers = self.handlers.are_custom();
         config.validate().map_err(|errors| EngineError(errors.to_string()))?;
         config.load_tables().map_err(EngineError)?;
         config.pin_native_port();
@@ -125,14 +125,12 @@ impl<F: Handlers> EngineBuilder<F> {
     fn load_files(self, machine: Machine) -> Result<PreparedEngine<F>, EngineError> {
         let config = &self.config;
         let tolerance = if config.places.is_unattended { Tolerance::Files } else { Tolerance::Dates };
-        let certificates = (config.tls.is_on() && config.tcp.enabled)
-            .then(|| Prepared::load_with(&config.tls, "tls", &config.places, tolerance))
-            .transpose()
-            .map_err(EngineError)?;
-        let admin_tls = (config.admin.tls.is_on() && config.admin.enabled)
-            .then(|| Prepared::load_with(&config.admin.tls, "admin.tls", &config.places, tolerance).map(TlsTasks::new))
-            .transpose()
-            .map_err(EngineError)?;
+        let load = |tls: &Tls, section, is_enabled: bool| {
+            let load = || Prepared::load_with(tls, section, &config.places, tolerance).map_err(EngineError);
+            (tls.is_on() && is_enabled).then(load).transpose()
+        };
+        let certificates = load(&config.tls, "tls", config.tcp.enabled)?;
+        let admin_tls = load(&config.admin.tls, "admin.tls", config.admin.enabled)?.map(TlsTasks::new);
         let load_users =
             || if config.places.is_unattended { Ok(Directory::load_or_close(config)) } else { Directory::load(config) };
         let users = config.access.is_on().then(|| load_users()?.guard());
@@ -183,26 +181,11 @@ impl<F: Handlers> PreparedEngine<F> {
     /// Opens the interfaces, the sockets and the data directory, and starts the threads. If `inherited` is not empty, no
     /// UDP socket is read until [`Control::start_serving`](super::Control::start_serving) is called.
     pub fn start(self, inherited: Bundle, on_new_socket: Option<NewSocketHook>) -> Result<Engine, EngineError> {
-        let Self {
-            builder,
-            credentials,
-            clock,
-            machine,
-            wanted,
-            nics,
-            reserved,
-            follows_another,
-            earlier,
-            before_logging,
-        } = self;
+        let Self { builder, credentials, clock, machine, wanted, nics, reserved, earlier, before_logging, .. } = self;
         let EngineBuilder { config, mut handlers, holds_clients } = builder;
-        let handlers: &mut dyn Handlers = match &mut handlers {
-            Some(handlers) => handlers,
-            None => &mut DefaultHandlers::default(),
-        };
         let is_restart = !inherited.is_empty();
         let (descriptors, state_file, mut previous) = inherit(inherited, on_new_socket.filter(|_| is_restart))?;
-        if let Some(path) = config.storage.directory.as_ref().filter(|_| is_restart || follows_another) {
+        if let Some(path) = config.storage.directory.as_ref().filter(|_| is_restart || self.follows_another) {
             // Any remaining error is reported when the directory is opened.
             wait_until(LOCK_TIMEOUT, || lock_error(path).is_none_or(|error| !error.is_locked()));
         }
@@ -232,7 +215,8 @@ impl<F: Handlers> PreparedEngine<F> {
             before_logging,
             is_resuming: earlier.is_some(),
         };
-        let mut built = wiring::with_paging(&config, &run.plan, || wiring::build(&config, &run, resources, handlers))?;
+        let mut built =
+            wiring::with_paging(&config, &run.plan, || wiring::build(&config, &run, resources, &mut handlers))?;
         if are_huge_pages_forbidden() {
             tracing::warn!(
                 target: LOG_TARGET,

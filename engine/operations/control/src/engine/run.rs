@@ -44,22 +44,18 @@ impl Run {
         is_restart: bool,
         hash_seed: u64,
     ) -> Self {
-        let id = format!("{:016x}", RandomState::new().hash_one(Instant::now()));
-        let [state, shedding] = [State::Running; 2].map(StateCell::new);
-        let data_directory = config.storage.directory.clone();
-        let pinned_directory = OnceLock::new();
         if config.places.is_unattended {
             descriptors.accept_absent_addresses();
         }
         Self {
-            id,
+            id: format!("{:016x}", RandomState::new().hash_one(Instant::now())),
             plan,
             clock,
-            state,
-            shedding,
+            state: StateCell::new(State::Running),
+            shedding: StateCell::new(State::Running),
             descriptors,
-            data_directory,
-            pinned_directory,
+            data_directory: config.storage.directory.clone(),
+            pinned_directory: OnceLock::new(),
             is_restart,
             hash_seed,
             has_custom_handlers: config.places.has_custom_handlers,

@@ -29,6 +29,7 @@ use crate::topology::Machine;
 const LOG_TARGET: &str = "eventstream::engine::handover";
 
 /// This run's relation to the runs before and after it.
+#[derive(Default)]
 pub(crate) struct Restarts {
     /// Present until a restarted run starts to read its sockets.
     inheritance: Option<Inheritance>,
@@ -58,14 +59,11 @@ impl Restarts {
         Self {
             report: inherit::initial_report(inheritance.as_ref(), crashed_run),
             inheritance,
-            dropped_count: 0,
-            counters: Counters::default(),
             state_file,
-            takes_checkpoints: false,
             failed_takeovers: earlier.as_ref().map_or(0, |earlier| earlier.failed_takeovers),
             earlier,
             machine,
-            connections: connections::LeavingConnections::default(),
+            ..Self::default()
         }
     }
 

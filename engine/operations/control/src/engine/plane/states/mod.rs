@@ -51,7 +51,7 @@ impl States {
         pipeline: &mut Pipeline,
         state: State,
     ) -> Result<(), String> {
-        if !crate::engine::is_operator_state(state) {
+        if state == State::Draining {
             return Err("the state cannot be set to `draining`; shut down the engine to drain it".into());
         }
         if plane.run.reported_state() == State::Draining {
