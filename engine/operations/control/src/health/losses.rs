@@ -12,7 +12,7 @@ const COUNT_MAX: usize = 32;
 
 /// The latest state of each finding about a loss, with the time at which it was last active. Newest first.
 #[derive(Default)]
-pub(super) struct RecentLosses(Vec<(Instant, Finding)>);
+pub(crate) struct RecentLosses(Vec<(Instant, Finding)>);
 
 impl RecentLosses {
     pub fn note(&mut self, findings: &[Finding], now: Instant) {

@@ -33,7 +33,7 @@ pub(crate) struct Monitor {
     /// The time of the last check, and the engine's state and findings at that time.
     last_check: Option<(Instant, String, Vec<Finding>)>,
     log: FindingLog,
-    losses: RecentLosses,
+    pub losses: RecentLosses,
     pub bridges: BridgeWatch,
     pub reload_error: Option<String>,
 }
@@ -82,10 +82,6 @@ impl Monitor {
     pub fn recent(&self, state: State) -> Option<Vec<Finding>> {
         let (at, checked_state, findings) = self.last_check.as_ref()?;
         (at.elapsed() < PROBE_INTERVAL && checked_state == state.name()).then(|| findings.clone())
-    }
-
-    pub fn recent_losses(&self) -> Vec<(Duration, Finding)> {
-        self.losses.list(Instant::now())
     }
 
     /// Collects the list of consumers and requests the next. Never waits, because their thread can hang on the disk.

@@ -100,11 +100,8 @@ impl Control {
 
     /// Returns the link to the local cluster node, or an error if no topic is replicated.
     pub fn cluster(&self) -> Result<&NodeLink, String> {
-        self.0
-            .services
-            .cluster
-            .as_ref()
-            .ok_or_else(|| "replication is not enabled: cluster.topics is not set".to_owned())
+        let node = self.0.services.cluster.as_ref();
+        node.ok_or_else(|| "replication is not enabled: cluster.topics is not set".to_owned())
     }
 
     /// Returns the handle for dead letter commands, or `None` if dead letters are not stored on disk.

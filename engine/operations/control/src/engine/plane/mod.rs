@@ -28,7 +28,7 @@ mod stop;
 mod tasks;
 mod watches;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use eventstream_config::Config;
 use eventstream_core::runtime::State;
@@ -62,7 +62,7 @@ pub(super) struct ControlPlane {
     observers: Observers,
     liveness: Liveness,
     drain_wait: DrainWait,
-    log: log_settings::LogSettings,
+    apply_log: OnceLock<log_settings::ApplyLogSettings>,
     napi_reports: Vec<NapiReport>,
     pub tasks: Tasks,
     guarded: Mutex<ControlState>,
@@ -104,11 +104,11 @@ impl ControlPlane {
         Self {
             liveness: Liveness::new(&run, &runners),
             drain_wait: DrainWait::default(),
-            log: log_settings::LogSettings::default(),
+            apply_log: OnceLock::new(),
             napi_reports: interface.napi.reports(),
             guarded: Mutex::new(ControlState {
                 states: States::new(&config, built.shed_notes),
-                watches: Watches::new(&inputs, built.samples),
+                watches: Watches::new(built.samples),
                 pipeline: Pipeline {
                     interface,
                     inputs,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{MutexGuard, TryLockError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use eventstream_core::runtime::State;
 use eventstream_metrics::{Finding, Report};
@@ -37,7 +37,9 @@ impl Control {
 
     /// Returns the findings about lost data of the last minutes, each with the time since it was last active.
     pub fn recent_losses(&self) -> Vec<(Duration, Finding)> {
-        self.lock_unless_draining().map(|guarded| guarded.watches.health.recent_losses()).unwrap_or_default()
+        self.lock_unless_draining()
+            .map(|guarded| guarded.watches.health.losses.list(Instant::now()))
+            .unwrap_or_default()
     }
 
     /// Returns whether a link is expected back within seconds, after the engine has reset its NIC.

@@ -112,8 +112,8 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
     if let Some(cluster) = plane.services.cluster.as_ref().filter(|_| guarded.config.has_same_streams(&config)) {
         cluster.set_retention(&config);
     }
-    if guarded.config.log != config.log {
-        plane.log.apply(&config.log);
+    if let Some(apply) = plane.apply_log.get().filter(|_| guarded.config.log != config.log) {
+        apply(&config.log);
     }
     // Keep the old values of settings that need a restart, so that every reload reports them until then.
     let storage = guarded.config.storage.clone();

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use eventstream_ingest::inputs::InputEntry;
 use eventstream_metrics::{Counter, ExporterReport, Latencies, Ledger, LookupTableReport, Rates, Report};
 use eventstream_replication::NodeLink;
 use eventstream_worker::WorkerSetup;
@@ -13,7 +14,7 @@ pub(super) fn ledger(plane: &ControlPlane, guarded: &mut ControlState) -> Ledger
     // inputs.
     let mut ledger = plane.observers.ledger();
     guarded.pipeline.interface.count_in(&mut ledger);
-    ledger.inputs = guarded.pipeline.inputs.flows();
+    ledger.inputs = plane.services.inputs.known().iter().map(InputEntry::flow).collect();
     ledger.datagrams.socket_restart_dropped = guarded.restarts.dropped_count;
     guarded.restarts.earlier.iter().for_each(|earlier| ledger.add_earlier(&earlier.ledger));
     ledger.settle();
@@ -112,7 +113,7 @@ pub(super) fn check_health(plane: &ControlPlane, guarded: &mut ControlState) -> 
         senders_save_error: guarded.pipeline.background.senders.as_ref().and_then(|file| file.saver.error.clone()),
         missing_broadcast_files: missing_broadcast_files(guarded),
         pktgen,
-        traffic: guarded.watches.traffic.shown().clone(),
+        traffic: guarded.watches.traffic.shown.clone(),
         restart: guarded.restarts.report.clone(),
         failed_takeovers: guarded.restarts.failed_takeovers,
         udp_buffer_bytes: plane.observers.udp_buffer_bytes,

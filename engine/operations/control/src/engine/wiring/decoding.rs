@@ -56,7 +56,7 @@ pub(super) fn start(
     searches: &Searches,
     node: Option<NodeLink>,
 ) -> Result<SummaryThread, EngineError> {
-    let (run, hub) = (context.run, inputs.decoding());
+    let (run, hub) = (context.run, inputs.cell.decoding.clone());
     // The first UDP agent publishes the thread's output.
     if let Some(agent) = context.agents(|role| role == Role::Udp).first() {
         hub.outbox.waker.get_or_init(|| agent.waker());
@@ -97,6 +97,6 @@ pub(super) fn choose_payloads(config: &Config, inputs: &InputPorts, handlers: &H
     };
     // A handler gives each event its own outcome, and a window can end between any two events.
     let keeps_sets = keeps_rows && !handlers.are_custom() && !config.has_windows();
-    inputs.decoding().keeps_rows.store(keeps_rows, Ordering::Relaxed);
-    inputs.decoding().keeps_sets.store(keeps_sets, Ordering::Relaxed);
+    inputs.cell.decoding.keeps_rows.store(keeps_rows, Ordering::Relaxed);
+    inputs.cell.decoding.keeps_sets.store(keeps_sets, Ordering::Relaxed);
 }

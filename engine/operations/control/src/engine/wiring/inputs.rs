@@ -5,20 +5,17 @@
 //! - **Invariant**: a change is applied completely or not at all, and never affects the ports of other inputs. Only an
 //!   unattended start leaves an input [down](super::down_inputs), and it may then stay down through later changes.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use eventstream_collect::copies::{CopyRoute, CopyThread};
-use eventstream_collect::decoding::DecodingHub;
 use eventstream_config::{Config, Input, SocketLayout};
 use eventstream_core::runtime::DrainStatus;
 use eventstream_handover::{Descriptors, Name, Role};
 use eventstream_ingest::Changes;
-use eventstream_ingest::inputs::{InputCell, InputTable, UnknownDatagrams};
+use eventstream_ingest::inputs::{InputCell, InputTable};
 use eventstream_ingest::senders::SenderRules;
 use eventstream_ingest::udp::UdpChange;
-use eventstream_metrics::InputFlow;
-use eventstream_nic::{NicSetup, SourceRefusal, Spread, UdpSocket, UdpSocketOptions};
+use eventstream_nic::{NicSetup, Spread, UdpSocket, UdpSocketOptions};
 use eventstream_server::tls::{TlsStatus, Tolerance};
 use eventstream_server::{Admission, HandshakeThread, InputCertificates, LineListener, TcpChange, TcpRestartStep};
 
@@ -39,7 +36,7 @@ pub(crate) struct AgentQueues {
 pub(crate) struct InputPorts {
     pub(super) cell: Arc<InputCell>,
     /// Per-sender limits for the input ports and the native frame port.
-    pub(super) senders: Arc<SenderRules>,
+    pub senders: Arc<SenderRules>,
     pub layout: SocketLayout,
     pub agents: AgentQueues,
     pub(super) descriptors: Descriptors,
@@ -261,28 +258,9 @@ impl InputPorts {
         give(&self.agents.udp[1..], others.iter().map(|_| UdpChange::Remove(port, None)));
     }
 
-    /// Returns the agents' samples of datagrams that are not valid frames.
-    pub fn unknown(&self) -> UnknownDatagrams {
-        self.cell.unknown()
-    }
-
-    /// Returns a sample of the senders that the UDP agents have refused since the last call.
-    pub fn refused_sources(&self) -> Vec<(SourceRefusal, IpAddr)> {
-        self.senders.refused_sources()
-    }
-
     /// Returns the table of active inputs.
     pub fn table(&self) -> Arc<InputTable> {
         self.cell.load()
-    }
-
-    /// Returns the counts of every input that this run has had.
-    pub fn flows(&self) -> Vec<InputFlow> {
-        self.cell.known().iter().map(|entry| entry.flow()).collect()
-    }
-
-    pub fn decoding(&self) -> Arc<DecodingHub> {
-        self.cell.decoding.clone()
     }
 }
 

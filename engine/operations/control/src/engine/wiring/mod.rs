@@ -284,7 +284,7 @@ pub(crate) fn build(
         admin_tls,
         admin_hosts: config.admin.hosts.as_slice().into(),
         inputs: inputs.cell.clone(),
-        decoding: inputs.decoding(),
+        decoding: inputs.cell.decoding.clone(),
         searches,
         subscriptions: link,
         dead_letters,

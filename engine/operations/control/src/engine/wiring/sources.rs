@@ -242,7 +242,7 @@ impl Sources<'_> {
             intake = intake.with_outbox((agent.role == Role::Udp && agent.index == 0).then(|| {
                 let letters = assembly.letter_sender(context, agent);
                 let backlogs = vec![assembly.observers.backlogs[dispatcher.index].clone()];
-                OutboxReader::new(inputs.decoding(), letters, assembly.frames.clone(), backlogs)
+                OutboxReader::new(inputs.cell.decoding.clone(), letters, assembly.frames.clone(), backlogs)
             }));
             match socket {
                 Socket::Xdp(backend) => {

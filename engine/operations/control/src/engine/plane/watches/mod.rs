@@ -27,9 +27,9 @@ use self::traffic::TrafficMeter;
 use self::unknown_senders::UnknownSenders;
 use super::ControlPlane;
 use super::pipeline::Pipeline;
-use crate::engine::wiring::inputs::InputPorts;
 use crate::health::Monitor;
 
+#[derive(Default)]
 pub(super) struct Watches {
     unknown_senders: UnknownSenders,
     refused_senders: RefusedSenders,
@@ -43,18 +43,8 @@ pub(super) struct Watches {
 }
 
 impl Watches {
-    pub fn new(inputs: &InputPorts, samples: Vec<spsc::Consumer<TrafficSample>>) -> Self {
-        Self {
-            unknown_senders: UnknownSenders::new(inputs.unknown()),
-            refused_senders: RefusedSenders::default(),
-            senders: SenderWatch::default(),
-            shared_ports: SharedPorts::default(),
-            feeds: FeedWatch::default(),
-            traffic: TrafficMeter::new(samples),
-            log: LogWatch::default(),
-            lookups: LookupWatch::default(),
-            health: Monitor::default(),
-        }
+    pub fn new(samples: Vec<spsc::Consumer<TrafficSample>>) -> Self {
+        Self { traffic: TrafficMeter::new(samples), ..Self::default() }
     }
 
     /// Collects the last counts after a drain, and saves the senders unless the next run gets them in memory.
@@ -74,8 +64,8 @@ impl Watches {
         pipeline: &mut Pipeline,
         now: Nanos,
     ) {
-        self.unknown_senders.log_new(services.ports.udp);
-        let mut refused = pipeline.inputs.refused_sources();
+        self.unknown_senders.log_new(services.inputs.unknown().take(), services.ports.udp);
+        let mut refused = pipeline.inputs.senders.refused_sources();
         refused.extend(pipeline.interface.programs().flat_map(SteerProgram::refused_sources));
         SenderWatch::note_refused(&pipeline.inputs.table(), &refused);
         self.refused_senders.log_new(refused);

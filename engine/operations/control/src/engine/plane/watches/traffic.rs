@@ -22,7 +22,8 @@ pub(crate) struct TrafficMeter {
     topics: HashMap<Vec<u8>, u64>,
     senders: HashMap<IpAddr, u64>,
     began: Nanos,
-    shown: Traffic,
+    /// The traffic of the last complete window.
+    pub shown: Traffic,
 }
 
 impl TrafficMeter {
@@ -61,11 +62,6 @@ impl TrafficMeter {
                 senders: largest(&mut self.senders, seconds, |sender| sender.to_string()),
             };
         }
-    }
-
-    /// Returns the traffic of the last complete window.
-    pub fn shown(&self) -> &Traffic {
-        &self.shown
     }
 }
 

@@ -3,27 +3,21 @@
 
 use std::net::IpAddr;
 
-use eventstream_ingest::inputs::{UnknownDatagram, UnknownDatagrams};
+use eventstream_ingest::inputs::UnknownDatagram;
 use eventstream_text::throttle::KeyedThrottle;
 
 const LOG_TARGET: &str = "eventstream::engine::unknown_senders";
 
 /// Logs the unknown datagrams that the agents have sampled. Owned by the control thread.
-pub(crate) struct UnknownSenders {
-    shown: UnknownDatagrams,
-    logged: KeyedThrottle<IpAddr>,
-}
+#[derive(Default)]
+pub(crate) struct UnknownSenders(KeyedThrottle<IpAddr>);
 
 impl UnknownSenders {
-    pub fn new(shown: UnknownDatagrams) -> Self {
-        Self { shown, logged: KeyedThrottle::default() }
-    }
-
-    /// Logs the senders seen since the last call.
-    pub fn log_new(&mut self, port: u16) {
-        for datagram in self.shown.take() {
+    /// Logs the senders that have not been logged recently.
+    pub fn log_new(&mut self, samples: Vec<UnknownDatagram>, port: u16) {
+        for datagram in samples {
             let sender = datagram.peer.socket_address().ip();
-            if self.logged.allows(sender) {
+            if self.0.allows(sender) {
                 let (likely, input) = guess(&datagram);
                 tracing::warn!(
                     target: LOG_TARGET,
