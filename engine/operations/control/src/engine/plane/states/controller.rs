@@ -28,8 +28,6 @@ pub struct Inputs {
 /// A state transition and its cause, for logging.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Transition {
-    /// The previous state.
-    pub from: State,
     /// The new state.
     pub to: State,
     /// The reason, as it is logged.
@@ -119,10 +117,9 @@ impl Controller {
     }
 
     fn change(&mut self, to: State, now: Nanos, cause: String) -> Option<Transition> {
-        let from = std::mem::replace(&mut self.state, to);
-        (from != to).then(|| {
+        (std::mem::replace(&mut self.state, to) != to).then(|| {
             self.since_ns = now;
-            Transition { from, to, cause }
+            Transition { to, cause }
         })
     }
 
@@ -148,15 +145,11 @@ impl Controller {
         if self.by_operator {
             return None;
         }
-        let emergency = entered(&load, &self.emergency);
         match self.state {
-            State::Running | State::Dropping if emergency.is_some() => {
-                self.change(State::Emergency, now, emergency.unwrap_or_default())
+            State::Running | State::Dropping if let Some(cause) = entered(&load, &self.emergency) => {
+                self.change(State::Emergency, now, cause)
             }
-            State::Running => {
-                let cause = entered(&load, &self.dropping)?;
-                self.change(State::Dropping, now, cause)
-            }
+            State::Running => self.change(State::Dropping, now, entered(&load, &self.dropping)?),
             State::Dropping if left(inputs, &self.dropping) => self.de_escalate(State::Running, inputs, now),
             State::Emergency if left(inputs, &self.emergency) => self.de_escalate(State::Dropping, inputs, now),
             _ => None,
@@ -207,8 +200,9 @@ mod tests {
     fn enters_high_and_leaves_low() {
         let mut controller = controller();
         assert_eq!(controller.evaluate(&depth(79), Urgency::Immediate, 2 * SECOND), None);
+        assert_eq!(controller.state, State::Running);
         let entered = controller.evaluate(&depth(80), Urgency::Immediate, 2 * SECOND).unwrap();
-        assert_eq!((entered.from, entered.to), (State::Running, State::Dropping));
+        assert_eq!(entered.to, State::Dropping);
         assert!(entered.cause.contains("queue_depth_percent 80 reached 80"), "{}", entered.cause);
         assert_eq!(
             controller.evaluate(&depth(41), Urgency::Immediate, 4 * SECOND),
