@@ -4,10 +4,9 @@
 use eventstream_config::{Config, LayoutMode};
 use eventstream_core::runtime::IdleStrategy;
 
-use super::agents::{DEAD_LETTER, LOG};
 use super::place::NAME_BYTES_MAX;
 use super::plan::{Plan, PlanError, RunnerPlan};
-use super::{AgentPlan, Machine, Nic, Role};
+use super::{Machine, Nic, Role};
 
 /// Checks that every configured CPU is available to the process, and that each data thread's CPU has local memory.
 pub(super) fn configured_cpus(config: &Config, machine: &Machine) -> Result<(), PlanError> {
@@ -70,11 +69,10 @@ pub(super) fn memory_node(config: &Config, machine: &Machine, nic: &Nic) -> Resu
     }
 }
 
-/// Checks that no two threads starve each other, and that each link has a producer and a consumer.
+/// Checks that no two threads starve each other, and that the kernel accepts their names.
 pub(super) fn plan(plan: &Plan, config: &Config, machine: &Machine) -> Result<(), PlanError> {
     one_spinner_per_cpu(plan, config, machine)?;
     napi_can_run(plan, config)?;
-    links_have_ends(plan, config)?;
     thread_names_are_valid(plan, config)
 }
 
@@ -119,30 +117,6 @@ fn napi_can_run(plan: &Plan, config: &Config) -> Result<(), PlanError> {
         if let Some(runner) = plan.runners.iter().find(|runner| spins(runner) && runner.cpu == Some(*cpu)) {
             let message = format!("{} spins on CPU {cpu} and would starve the NAPI threads there", runner.name);
             return Err(PlanError::new(config, &format!("layout.napi_cpus[{index}]"), message));
-        }
-    }
-    Ok(())
-}
-
-/// Checks that every agent runs on exactly one thread, and that both ends of every link are running.
-fn links_have_ends(plan: &Plan, config: &Config) -> Result<(), PlanError> {
-    let agents: Vec<&AgentPlan> = plan.agents().collect();
-    let count = |name: &str| agents.iter().filter(|agent| agent.name == name).count();
-    if let Some(twice) = agents.iter().find(|agent| count(&agent.name) > 1) {
-        let message = format!("{} is assigned to two threads; assign it to only one", twice.name);
-        return Err(PlanError::new(config, "layout.runners", message));
-    }
-    for link in &plan.links {
-        for (end, what) in [(&link.to, "consumer"), (&link.from, "producer")] {
-            // In every layout the log writer has its own thread, which also writes the dead letters.
-            let is_with_log = end == LOG || end == DEAD_LETTER && config.storage.directory.is_some();
-            if count(end) == 0 && !is_with_log {
-                let message = format!(
-                    "the link from {} to {} has no {what}: {end} is not assigned to a thread",
-                    link.from, link.to
-                );
-                return Err(PlanError::new(config, "layout.runners", message));
-            }
         }
     }
     Ok(())

@@ -281,27 +281,12 @@ fn threads_that_would_starve_each_other_are_refused() {
 }
 
 #[test]
-fn a_link_without_a_consumer_is_refused() {
+fn an_agent_without_a_runner_is_refused() {
     let text = "layout:\n  mode: explicit\n  runners:\n    - {name: a, agents: ['udp-*', 'tcp-*', 'dispatcher-*', dead-letter]}\n    \
                 - {name: b, agents: ['realtime-*', 'transactional-*', 'batch-*', xdp-0]}\n";
     let expected = "c.yaml:4:5: layout.runners: agent xdp-1 is not assigned to a runner; add it to one, or add `*` to match the \
      remaining agents";
     assert_eq!(refusal(text, &Machine::flat(0..4)), expected);
-
-    let whole = config(text);
-    let machine = Machine::flat(0..4);
-    let one_queue = Nic { queues: vec![0], node: None, ..Nic::default() };
-    let mut plan = Plan::derive(&whole, &machine, &one_queue).unwrap();
-    let dispatcher = plan.runners[0].agents.iter().position(|agent| agent.role == Role::Dispatcher).unwrap();
-    let removed = plan.runners[0].agents.remove(dispatcher);
-    let error = check::plan(&plan, &whole, &machine).unwrap_err().to_string();
-    let expected = "c.yaml:4:5: layout.runners: the link from xdp-0 to dispatcher-0 has no consumer: dispatcher-0 is not \
-         assigned to a thread";
-    assert_eq!(error, expected);
-    plan.runners[0].agents.push(removed.clone());
-    plan.runners[1].agents.push(removed);
-    let error = check::plan(&plan, &whole, &machine).unwrap_err().to_string();
-    assert!(error.ends_with("dispatcher-0 is assigned to two threads; assign it to only one"), "{error}");
 }
 
 #[test]
