@@ -2,10 +2,9 @@
 //! produces notes.
 
 use eventstream_config::{Config, LayoutMode};
-use eventstream_core::runtime::IdleStrategy;
 
 use super::place::NAME_BYTES_MAX;
-use super::plan::{Plan, PlanError, RunnerPlan};
+use super::plan::{Plan, PlanError, RunnerPlan, spinning};
 use super::{Machine, Nic, Role};
 
 /// Checks that every configured CPU is available to the process, and that each data thread's CPU has local memory.
@@ -33,15 +32,10 @@ pub(super) fn configured_cpus(config: &Config, machine: &Machine) -> Result<(), 
             Some(_) => {}
         }
     }
-    match data.iter().find(|(_, cpu)| machine.lacks_memory(*cpu)) {
-        None => Ok(()),
-        Some((key, cpu)) => {
-            let node = machine.cpu(*cpu).and_then(|cpu| cpu.node).unwrap_or_default();
-            let message =
-                format!("CPU {cpu} is on NUMA node {node}, which has no memory: choose a CPU on another node");
-            Err(PlanError::new(config, key, message))
-        }
-    }
+    let Some((key, cpu)) = data.iter().find(|(_, cpu)| machine.lacks_memory(*cpu)) else { return Ok(()) };
+    let node = machine.cpu(*cpu).and_then(|cpu| cpu.node).unwrap_or_default();
+    let message = format!("CPU {cpu} is on NUMA node {node}, which has no memory: choose a CPU on another node");
+    Err(PlanError::new(config, key, message))
 }
 
 /// Returns the NUMA node for the UMEM. This is the configured node if set, or else the node with memory that is nearest
@@ -50,7 +44,7 @@ pub(super) fn memory_node(config: &Config, machine: &Machine, nic: &Nic) -> Resu
     let refuse = |message| Err(PlanError::new(config, "layout.numa_node", message));
     let Some(named) = config.layout.numa_node else {
         // On a single-node machine, the interface must be on that node.
-        let only = (machine.nodes.len() == 1).then(|| machine.nodes.first().map(|node| node.number)).flatten();
+        let only = if let [node] = &machine.nodes[..] { Some(node.number) } else { None };
         return Ok(nic.node.or(only).and_then(|node| machine.memory_near(node)));
     };
     match machine.node(named) {
@@ -76,10 +70,6 @@ pub(super) fn plan(plan: &Plan, config: &Config, machine: &Machine) -> Result<()
     thread_names_are_valid(plan, config)
 }
 
-fn spins(runner: &RunnerPlan) -> bool {
-    runner.idle == IdleStrategy::BusySpin
-}
-
 /// Returns the configuration key to report in errors about a runner's setting.
 fn key_of(config: &Config, runner: &RunnerPlan, key: &str) -> String {
     let listed = config.layout.runners.iter().position(|listed| listed.name == runner.name);
@@ -90,15 +80,15 @@ fn key_of(config: &Config, runner: &RunnerPlan, key: &str) -> String {
 }
 
 fn one_spinner_per_cpu(plan: &Plan, config: &Config, machine: &Machine) -> Result<(), PlanError> {
-    for (index, runner) in plan.runners.iter().enumerate().filter(|(_, runner)| spins(runner)) {
-        let rival = plan.runners[..index].iter().find(|other| spins(other) && other.cpu == runner.cpu);
+    let spinning = Vec::from_iter(spinning(&plan.runners));
+    for (index, runner) in spinning.iter().enumerate() {
+        let rival = spinning[..index].iter().find(|other| other.cpu == runner.cpu);
         if let (Some(cpu), Some(rival)) = (runner.cpu, rival) {
             let message =
                 format!("{} and {} would both spin on CPU {cpu}: one would starve the other", rival.name, runner.name);
             return Err(PlanError::new(config, &key_of(config, runner, "cpu"), message));
         }
     }
-    let spinning: Vec<&RunnerPlan> = plan.runners.iter().filter(|runner| spins(runner)).collect();
     let allowed = machine.allowed();
     match spinning.last() {
         Some(last) if spinning.len() > allowed.len() => {
@@ -114,7 +104,7 @@ fn one_spinner_per_cpu(plan: &Plan, config: &Config, machine: &Machine) -> Resul
 /// would prevent the kernel from polling the interface.
 fn napi_can_run(plan: &Plan, config: &Config) -> Result<(), PlanError> {
     for (index, cpu) in config.layout.napi_cpus.iter().enumerate() {
-        if let Some(runner) = plan.runners.iter().find(|runner| spins(runner) && runner.cpu == Some(*cpu)) {
+        if let Some(runner) = spinning(&plan.runners).find(|runner| runner.cpu == Some(*cpu)) {
             let message = format!("{} spins on CPU {cpu} and would starve the NAPI threads there", runner.name);
             return Err(PlanError::new(config, &format!("layout.napi_cpus[{index}]"), message));
         }
@@ -159,14 +149,10 @@ pub(super) fn notes(plan: &Plan, config: &Config, machine: &Machine, nic: &Nic) 
             ));
         }
     }
-    for (index, runner) in plan.runners.iter().enumerate().filter(|(_, runner)| spins(runner)) {
-        let Some(cpu) = runner.cpu else { continue };
-        let sibling = plan.runners[..index].iter().filter(|other| spins(other)).find_map(|other| {
-            let other_cpu = other.cpu.filter(|other| *other != cpu && machine.share_core(*other, cpu))?;
-            Some((&other.name, other_cpu))
-        });
+    let spinning = Vec::from_iter(spinning(&plan.runners).filter_map(|runner| Some((&runner.name, runner.cpu?))));
+    for (index, &(name, cpu)) in spinning.iter().enumerate() {
+        let sibling = spinning[..index].iter().find(|(_, other)| *other != cpu && machine.share_core(*other, cpu));
         if let Some((other, other_cpu)) = sibling {
-            let name = &runner.name;
             notes.push(format!(
                 "{other} on CPU {other_cpu} and {name} on CPU {cpu} spin on the same core, so each runs at half \
                  speed"
@@ -235,14 +221,9 @@ pub(super) fn parse_ranges(list: &str) -> Vec<u32> {
 
 /// Formats numbers as a `taskset` list, such as `0-3,8`.
 pub(super) fn ranges(numbers: &[u32]) -> String {
-    let mut ranges: Vec<(u32, u32)> = Vec::new();
-    for number in numbers {
-        match ranges.last_mut() {
-            Some((_, last)) if *last + 1 == *number => *last = *number,
-            _ => ranges.push((*number, *number)),
-        }
-    }
-    let shown =
-        ranges.iter().map(|(first, last)| if first == last { first.to_string() } else { format!("{first}-{last}") });
-    shown.collect::<Vec<String>>().join(",")
+    let shown = numbers.chunk_by(|one, next| one + 1 == *next).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    Vec::from_iter(shown).join(",")
 }

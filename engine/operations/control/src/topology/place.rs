@@ -5,7 +5,7 @@ use eventstream_core::runtime::IdleStrategy;
 
 use super::agents::{AgentPlan, Role, agents};
 use super::cores::{Cores, hardware_threads};
-use super::plan::{PlanError, RunnerPlan};
+use super::plan::{PlanError, RunnerPlan, spinning};
 use super::{Machine, Nic, grouping};
 
 /// The kernel's limit on the length of a thread name, in bytes.
@@ -150,12 +150,9 @@ pub(super) fn control_cpus(config: &Config, machine: &Machine, runners: &[Runner
     let usable = machine.usable();
     let pinned: Vec<u32> =
         runners.iter().filter_map(|runner| runner.cpu).chain(config.layout.napi_cpus.clone()).collect();
-    let spinning: Vec<u32> =
-        runners.iter().filter(|runner| runner.idle == IdleStrategy::BusySpin).filter_map(|runner| runner.cpu).collect();
-    let choices: [&dyn Fn(u32) -> bool; 3] =
-        [&|cpu| !pinned.iter().any(|other| machine.share_core(cpu, *other)), &|cpu| !pinned.contains(&cpu), &|cpu| {
-            !spinning.contains(&cpu)
-        }];
+    let has_idle_core = |cpu| !pinned.iter().any(|other| machine.share_core(cpu, *other));
+    let has_no_spinner = |cpu| spinning(runners).all(|runner| runner.cpu != Some(cpu));
+    let choices: [&dyn Fn(u32) -> bool; 3] = [&has_idle_core, &|cpu| !pinned.contains(&cpu), &has_no_spinner];
     let mut found = choices.iter().map(|free| usable.iter().copied().filter(|cpu| free(*cpu)).collect::<Vec<u32>>());
     found.find(|cpus| !cpus.is_empty()).unwrap_or(usable)
 }

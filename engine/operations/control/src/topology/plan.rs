@@ -31,6 +31,11 @@ impl RunnerPlan {
     }
 }
 
+/// Returns the runners that busy-spin.
+pub(super) fn spinning(runners: &[RunnerPlan]) -> impl Iterator<Item = &RunnerPlan> {
+    runners.iter().filter(|runner| runner.idle == IdleStrategy::BusySpin)
+}
+
 /// An error for a layout that cannot work.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {message}")]
@@ -87,13 +92,13 @@ impl Plan {
 
     /// Returns whether any data thread busy-spins.
     pub fn spins(&self) -> bool {
-        self.runners.iter().any(|runner| runner.idle == IdleStrategy::BusySpin)
+        spinning(&self.runners).next().is_some()
     }
 
     /// Returns whether the delivery thread may spin, which it must not do on the CPU of a spinning data thread.
     pub(crate) fn has_spinning_delivery(&self) -> bool {
-        let mut spinning = self.runners.iter().filter(|runner| runner.idle == IdleStrategy::BusySpin);
-        self.spins() && spinning.all(|runner| runner.cpu.is_some_and(|cpu| !self.control_cpus.contains(&cpu)))
+        let is_apart = |runner: &RunnerPlan| runner.cpu.is_some_and(|cpu| !self.control_cpus.contains(&cpu));
+        self.spins() && spinning(&self.runners).all(is_apart)
     }
 
     /// Returns the number of threads that encode the blocks of a stream. With one CPU, the log's own thread does that.
@@ -113,27 +118,20 @@ impl Plan {
         let cores = Cores::choose(config, machine, nic, nic_node);
         let with_shards = |shards| {
             let runners = place::runners(config, machine, nic, nic_node, cores.clone(), shards)?;
-            let interfaces = agents::interfaces(config, &runners);
-            let links = agents::links(config, &runners, shards);
-            let spinning_count = runners.iter().filter(|runner| runner.idle == IdleStrategy::BusySpin).count();
-            let other_bytes = pools::other_bytes(config, &agents::in_path_order(&runners), shards)
-                + (spinning_count * THREAD_HEAP_BYTES) as u64;
-            let pools = pools::pools(config, machine, nic, nic_node, &runners);
+            let heap_bytes = (spinning(&runners).count() * THREAD_HEAP_BYTES) as u64;
             let control_cpus = place::control_cpus(config, machine, &runners);
-            let log_cpu = place::log_cpu(config, machine, nic, &runners, &control_cpus);
-            let (bottleneck, notes) = Default::default();
             Ok(Self {
+                interfaces: agents::interfaces(config, &runners),
+                links: agents::links(config, &runners, shards),
+                pools: pools::pools(config, machine, nic, nic_node, &runners),
+                other_bytes: pools::other_bytes(config, &agents::in_path_order(&runners), shards) + heap_bytes,
+                log_cpu: place::log_cpu(config, machine, nic, &runners, &control_cpus),
                 runners,
                 shards,
-                interfaces,
-                links,
-                pools,
-                other_bytes,
                 nic_node,
                 control_cpus,
-                log_cpu,
-                bottleneck,
-                notes,
+                bottleneck: Bottleneck::default(),
+                notes: Vec::new(),
             })
         };
         let mut plan = with_shards(grouping::shard_count(config, nic, &cores))?;
@@ -160,16 +158,10 @@ impl Plan {
 
     /// Returns the NIC queues selected by `xdp.queues`, given the number of `available` queues on an interface.
     pub(crate) fn xdp_queues(config: &Config, interface: &str, available: u32) -> Result<Vec<u32>, PlanError> {
-        match &config.xdp.queues {
-            XdpQueues::All => Ok((0..available).collect()),
-            XdpQueues::These(queues) => match queues.iter().find(|queue| **queue >= available) {
-                Some(queue) => {
-                    let message = format!("there is no queue {queue}: {interface} has {available} receive queues");
-                    Err(PlanError::new(config, "xdp.queues", message))
-                }
-                None => Ok(queues.clone()),
-            },
-        }
+        let XdpQueues::These(queues) = &config.xdp.queues else { return Ok((0..available).collect()) };
+        let Some(queue) = queues.iter().find(|queue| **queue >= available) else { return Ok(queues.clone()) };
+        let message = format!("there is no queue {queue}: {interface} has {available} receive queues");
+        Err(PlanError::new(config, "xdp.queues", message))
     }
 
     /// Returns all agents in data path order, regardless of the order of the runners.

@@ -76,6 +76,7 @@ pub(super) fn pools(
         let runner = runners.iter().find(|runner| runner.agents.contains(agent))?;
         machine.memory_near(machine.cpu(runner.cpu?)?.node?)
     };
+    let spill_slots = (config.spill.bytes_per_class / SPILL_SLOT_BYTES).max(1);
     for agent in in_path_order(runners) {
         let node = node_of(agent);
         let name = &agent.name;
@@ -92,18 +93,15 @@ pub(super) fn pools(
                 add(format!("{name} large"), u64::from(config.tcp.large_slots), large_slot_bytes(config), node);
             }
             Role::Dispatcher => {
-                let slots = (config.spill.bytes_per_class / SPILL_SLOT_BYTES).max(1);
-                Class::ALL.iter().for_each(|class| add(format!("{name} spill {class}"), slots, SPILL_SLOT_BYTES, node));
+                for class in Class::ALL {
+                    add(format!("{name} spill {class}"), spill_slots, SPILL_SLOT_BYTES, node);
+                }
             }
             Role::Worker(Class::Transactional | Class::Batch) => {
                 add(format!("{name} retry"), retry_slots(config), SPILL_SLOT_BYTES, node);
                 if config.has_windows() && agent.role == Role::Worker(Class::Batch) {
-                    add(
-                        format!("{name} windows"),
-                        config.batch.memory.bytes / SPILL_SLOT_BYTES,
-                        SPILL_SLOT_BYTES,
-                        node,
-                    );
+                    let slots = config.batch.memory.bytes / SPILL_SLOT_BYTES;
+                    add(format!("{name} windows"), slots, SPILL_SLOT_BYTES, node);
                 }
             }
             Role::Worker(Class::Realtime) | Role::DeadLetter => {}
@@ -121,15 +119,13 @@ pub(super) fn pools(
         add(FORWARDING.into(), CLUSTER_SLOTS, slot_bytes, None);
         add(CLUSTER_RETRY.into(), retry_slots(config), SPILL_SLOT_BYTES, None);
         for dispatcher in &dispatchers {
-            let slots = (config.spill.bytes_per_class / SPILL_SLOT_BYTES).max(1);
-            add(cluster_spill(&dispatcher.name), slots, SPILL_SLOT_BYTES, None);
+            add(cluster_spill(&dispatcher.name), spill_slots, SPILL_SLOT_BYTES, None);
         }
     }
     for agent in &dispatchers {
         add(format!("{} {BACKLOG}", agent.name), backlog_slots(config, dispatchers.len()), BACKLOG_SLOT_BYTES, None);
         if config.storage.directory.is_some() {
-            let slots = (config.spill.bytes_per_class / SPILL_SLOT_BYTES).max(1);
-            add(format!("{} {DEAD_LETTERS}", agent.name), slots, SPILL_SLOT_BYTES, node_of(agent));
+            add(format!("{} {DEAD_LETTERS}", agent.name), spill_slots, SPILL_SLOT_BYTES, node_of(agent));
         }
     }
     pools
@@ -213,12 +209,10 @@ pub(super) fn other_bytes(config: &Config, agents: &[&AgentPlan], shards: usize)
     let ingest_agents = agents.iter().filter(|agent| agent.role.is_ingest()).count() as u64;
     let workers: u64 = Class::ALL.iter().map(|class| u64::from(config.workers.count(*class))).sum();
     let mpsc = ingest_agents * queue_bytes(config.queues.mpsc_depth);
-    let spsc = shards * u64::from(config.dispatchers) * workers * 2 * queue_bytes(config.queues.spsc_depth);
-    let topics = TopicTable::bytes(config.topics.len()) as u64
-        + u64::from(config.topics.iter().any(Topic::is_filter))
-            * shards
-            * u64::from(config.dispatchers)
-            * MATCHED_TOPICS_BYTES;
+    let dispatchers = shards * u64::from(config.dispatchers);
+    let spsc = dispatchers * workers * 2 * queue_bytes(config.queues.spsc_depth);
+    let filtering = if config.topics.iter().any(Topic::is_filter) { dispatchers } else { 0 };
+    let topics = TopicTable::bytes(config.topics.len()) as u64 + filtering * MATCHED_TOPICS_BYTES;
     let dedup = DedupTable::bytes(config.dedup.capacity as usize) as u64;
     let ack_senders = u64::from(config.dispatchers) + workers + u64::from(config.storage.directory.is_some());
     let ack_bytes = Slab::<Ack>::bytes(ack_link_depth(config) as usize) as u64;
