@@ -51,16 +51,15 @@ struct Load {
 impl Load {
     fn of(config: &Config, nic: &Nic) -> Self {
         let inputs = || config.inputs.iter().filter(|input| input.udp_port.is_some());
-        inputs().filter_map(|input| Self::decoded(config, input)).max_by_key(|load| load.ingest_ns).unwrap_or_else(
-            || Self {
-                description: "one small event per datagram".into(),
-                kernel_ns: KERNEL_NS,
-                ingest_ns: if nic.queues.is_empty() { SOCKET_NS } else { XDP_NS },
-                log_ns: LOG_NS,
-                kept: 1.0,
-                class: config.class_by(inputs().next().map_or(Priority::Medium, |input| input.priority)),
-            },
-        )
+        let decoded = inputs().filter_map(|input| Self::decoded(config, input)).max_by_key(|load| load.ingest_ns);
+        decoded.unwrap_or_else(|| Self {
+            description: "one small event per datagram".into(),
+            kernel_ns: KERNEL_NS,
+            ingest_ns: if nic.queues.is_empty() { SOCKET_NS } else { XDP_NS },
+            log_ns: LOG_NS,
+            kept: 1.0,
+            class: config.class_by(inputs().next().map_or(Priority::Medium, |input| input.priority)),
+        })
     }
 
     fn decoded(config: &Config, input: &Input) -> Option<Self> {
@@ -78,14 +77,8 @@ impl Load {
             Decoder::Syslog | Decoder::Text | Decoder::Json => (1162, LOG_NS, 1),
         };
         let description = format!("records decoded by input {}", input.name);
-        Some(Self {
-            description,
-            kernel_ns: KERNEL_NS / records,
-            ingest_ns,
-            log_ns,
-            kept,
-            class: config.class_by(input.priority),
-        })
+        let class = config.class_by(input.priority);
+        Some(Self { description, kernel_ns: KERNEL_NS / records, ingest_ns, log_ns, kept, class })
     }
 
     /// Returns an agent's time per record of the whole load.

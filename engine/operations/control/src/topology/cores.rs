@@ -27,10 +27,8 @@ impl Cores {
     pub fn choose(config: &Config, machine: &Machine, nic: &Nic, node: Option<u32>) -> Self {
         let mut cores = machine.usable_cores();
         if cores.len() < 2 || !config.layout.cpus.is_empty() {
-            return Self {
-                cpus: hardware_threads(config, machine, node),
-                preferred_count: config.layout.cpus.len().max(1),
-            };
+            let preferred_count = config.layout.cpus.len().max(1);
+            return Self { cpus: hardware_threads(config, machine, node), preferred_count };
         }
         let budget = cores.len() - (cores.len() / CORES_PER_CONTROL_CORE).max(1);
         let is_disks = |core: &mut &Cpu| machine.disk_cpu.is_some_and(|disk| machine.share_core(core.number, disk));
@@ -44,11 +42,8 @@ impl Cores {
         let home = cores.iter().min_by_key(rank).and_then(|core| core.node);
         cores.sort_by_key(|core| machine.distance(home, core.node));
         if !has_log_core {
-            cores.remove(if size(&cores, home) >= NODE_WITH_LOG_CORES_MIN.min(cores.len()) {
-                0
-            } else {
-                cores.len() - 1
-            });
+            let is_log_at_home = size(&cores, home) >= NODE_WITH_LOG_CORES_MIN.min(cores.len());
+            cores.remove(if is_log_at_home { 0 } else { cores.len() - 1 });
         }
         cores.sort_by_cached_key(|core| {
             (machine.distance(home, core.node), nic.interrupts_core(config, machine, core.number))

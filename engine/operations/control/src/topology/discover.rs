@@ -2,7 +2,7 @@
 //!
 //! Set `HWLOC_SYNTHETIC` or `HWLOC_XMLFILE` to make hwloc describe another machine, and preview the layout for it.
 
-use std::collections::HashMap;
+use std::num::NonZeroU64;
 
 use hwlocality::Topology;
 use hwlocality::object::TopologyObject;
@@ -88,51 +88,36 @@ fn cpus_of(object: &TopologyObject) -> Vec<u32> {
 
 fn cache(object: &TopologyObject) -> Option<Cache> {
     let Some(ObjectAttributes::Cache(attributes)) = object.attributes() else { return None };
-    let bytes = attributes.size().map_or(0, std::num::NonZeroU64::get);
+    let bytes = attributes.size().map_or(0, NonZeroU64::get);
     Some(Cache { name: format!("L{}", attributes.depth()), bytes, cpus: cpus_of(object) })
 }
 
 fn nodes(topology: &Topology) -> Vec<Node> {
-    let allowed = topology.allowed_nodeset();
-    let mut nodes: Vec<Node> = topology
-        .objects_with_type(ObjectType::NUMANode)
-        .filter_map(|object| {
-            let number = os_index(object)?;
-            let memory = match object.attributes() {
-                Some(ObjectAttributes::NUMANode(attributes)) => {
-                    attributes.local_memory().map_or(0, |bytes| bytes.get())
-                }
-                _ => 0,
-            };
-            let memory_bytes = if allowed.is_set(number as usize) { memory } else { 0 };
-            Some(Node { number, memory_bytes, cpus: cpus_of(object), distances: Vec::new() })
-        })
-        .collect();
+    let node = |object: &TopologyObject| {
+        let number = os_index(object)?;
+        let is_allowed = topology.allowed_nodeset().is_set(number as usize);
+        let memory_bytes = match object.attributes() {
+            Some(ObjectAttributes::NUMANode(node)) if is_allowed => node.local_memory().map_or(0, NonZeroU64::get),
+            _ => 0,
+        };
+        Some(Node { number, memory_bytes, cpus: cpus_of(object), distances: Vec::new() })
+    };
+    let mut nodes = Vec::from_iter(topology.objects_with_type(ObjectType::NUMANode).filter_map(node));
     nodes.sort_by_key(|node| node.number);
-    let distances = distances(topology);
-    let numbers: Vec<u32> = nodes.iter().map(|node| node.number).collect();
-    for node in &mut nodes {
-        let row = numbers.iter().map(|to| distances.get(&(node.number, *to)).copied());
-        node.distances = row.collect::<Option<_>>().unwrap_or_default();
-    }
+    add_distances(topology, &mut nodes);
     nodes
 }
 
-/// Returns the NUMA distances, keyed by pairs of node numbers. The map is empty if they are unknown.
-fn distances(topology: &Topology) -> HashMap<(u32, u32), u64> {
+/// Sets the distances of the nodes, if they are known.
+fn add_distances(topology: &Topology, nodes: &mut [Node]) {
     let matrices = topology.distances(Some(DistancesKind::MEANS_LATENCY)).unwrap_or_default();
     let of_nodes = matrices.iter().find(|matrix| {
         matrix.objects().all(|object| object.is_some_and(|object| object.object_type() == ObjectType::NUMANode))
     });
-    let mut between = HashMap::new();
-    let Some(matrix) = of_nodes else { return between };
-    let numbers: Vec<Option<u32>> = matrix.objects().map(|object| os_index(object?)).collect();
-    for (from, row) in numbers.iter().zip(matrix.distances().chunks(numbers.len().max(1))) {
-        for (to, distance) in numbers.iter().zip(row) {
-            if let (Some(from), Some(to)) = (from, to) {
-                between.insert((*from, *to), *distance);
-            }
-        }
+    let Some(matrix) = of_nodes else { return };
+    let index_of = |node: &Node| matrix.objects().position(|object| object.and_then(os_index) == Some(node.number));
+    let Some(indexes) = nodes.iter().map(index_of).collect::<Option<Vec<_>>>() else { return };
+    for (node, from) in nodes.iter_mut().zip(&indexes) {
+        node.distances = indexes.iter().map(|to| matrix.distances()[from * matrix.num_objects() + to]).collect();
     }
-    between
 }

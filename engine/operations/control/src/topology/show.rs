@@ -1,10 +1,10 @@
 //! Formats a plan and a machine as text or JSON.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use eventstream_core::runtime::IdleStrategy;
 use eventstream_nic::{Interface, Interrupt};
-use serde::ser::SerializeSeq;
 use serde::{Serialize, Serializer};
 
 use super::agents::{DEAD_LETTER, LOG};
@@ -61,11 +61,7 @@ pub(super) fn idle_name<S: Serializer>(idle: &IdleStrategy, serializer: S) -> Re
 }
 
 pub(super) fn agent_names<S: Serializer>(agents: &[AgentPlan], serializer: S) -> Result<S::Ok, S::Error> {
-    let mut sequence = serializer.serialize_seq(Some(agents.len()))?;
-    for agent in agents {
-        sequence.serialize_element(&agent.name)?;
-    }
-    sequence.end()
+    serializer.collect_seq(agents.iter().map(|agent| &agent.name))
 }
 
 /// An interface, its NUMA node and its interrupts.
@@ -100,11 +96,7 @@ impl Described {
             node: interface.numa_node,
         });
         let interfaces = described.filter(|interface| interface.name != "lo").collect();
-        let (plan, refused) = match plan {
-            Ok(plan) => (Some(plan), None),
-            Err(reason) => (None, Some(reason)),
-        };
-        Self { machine, interfaces, plan, refused }
+        Self { machine, interfaces, refused: plan.as_ref().err().cloned(), plan: plan.ok() }
     }
 }
 
@@ -132,13 +124,8 @@ impl fmt::Display for Described {
 impl fmt::Display for Machine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = if self.is_this_system { "machine" } else { "machine (from a description, not this host)" };
-        let count = |of: &dyn Fn(&super::Cpu) -> u32| {
-            let mut numbers: Vec<u32> = self.cpus.iter().map(of).collect();
-            numbers.sort_unstable();
-            numbers.dedup();
-            numbers
-        };
-        let (packages, cores) = (count(&|cpu| cpu.package), count(&|cpu| cpu.core));
+        let packages = BTreeSet::from_iter(self.cpus.iter().map(|cpu| cpu.package));
+        let cores = BTreeSet::from_iter(self.cpus.iter().map(|cpu| cpu.core));
         let counts = [(packages.len(), "package"), (self.nodes.len(), "node"), (cores.len(), "core")];
         let counts =
             counts.map(|(count, what)| format!("{count} {what}{}", if count == 1 { "" } else { "s" })).join(", ");
@@ -159,10 +146,7 @@ impl fmt::Display for Machine {
             let far = if distances.is_empty() { String::new() } else { format!("  distances {}", distances.join(" ")) };
             writeln!(f, "  node {}: {memory}, cpus {}{far}", node.number, ranges(&node.cpus))?;
         }
-        let mut kinds: Vec<(&str, u64)> = self.caches.iter().map(|cache| (cache.name.as_str(), cache.bytes)).collect();
-        kinds.sort_unstable();
-        kinds.dedup();
-        for (name, bytes) in kinds {
+        for (name, bytes) in BTreeSet::from_iter(self.caches.iter().map(|cache| (cache.name.as_str(), cache.bytes))) {
             let shared = self.caches.iter().filter(|cache| cache.name == name && cache.bytes == bytes);
             let shared: Vec<String> = shared.map(|cache| ranges(&cache.cpus)).collect();
             writeln!(f, "  {name}: {} for cpus {}", size(bytes), shared.join(" | "))?;
@@ -174,16 +158,9 @@ impl fmt::Display for Machine {
 /// Formats a size in the largest unit that gives a value of at least 1.
 pub fn size(bytes: u64) -> String {
     let units = [(30, "GiB"), (20, "MiB"), (10, "KiB")];
-    let unit = units.into_iter().find(|(shift, _)| bytes >> shift > 0);
-    unit.map_or_else(
-        || format!("{bytes} bytes"),
-        |(shift, unit)| {
-            let tenths = (bytes * 10) >> shift;
-            if tenths.is_multiple_of(10) {
-                format!("{} {unit}", tenths / 10)
-            } else {
-                format!("{:.1} {unit}", tenths as f64 / 10.0)
-            }
-        },
-    )
+    let Some((shift, unit)) = units.into_iter().find(|(shift, _)| bytes >> shift > 0) else {
+        return format!("{bytes} bytes");
+    };
+    let tenths = (bytes * 10) >> shift;
+    format!("{} {unit}", tenths as f64 / 10.0)
 }
