@@ -129,7 +129,7 @@ impl Findings {
     /// Adds a finding, which the caller may refine. `subject` identifies it, so it must not change while it lasts.
     fn add(&mut self, subject: &str, detail: impl Into<String>) -> &mut Finding {
         let Condition { name, severity, unready_reason, title, remedy, .. } = *self.condition;
-        self.list.push(Finding {
+        self.list.push_mut(Finding {
             condition: name.to_owned(),
             subject: subject.to_owned(),
             severity,
@@ -138,8 +138,7 @@ impl Findings {
             detail: detail.into(),
             remedy: remedy.to_owned(),
             redaction: None,
-        });
-        self.list.last_mut().expect("a finding was just added")
+        })
     }
 
     /// Adds a finding about the whole engine, if there is a `detail`.

@@ -1,6 +1,6 @@
 //! Computes the throughput and losses of each pipeline stage.
 
-use eventstream_metrics::{ByReason, Report};
+use eventstream_metrics::{ByReason, Datagrams, Ledger, Report};
 use serde::Serialize;
 
 use super::Step;
@@ -27,7 +27,7 @@ pub struct Loss {
     pub is_kept: bool,
 }
 
-type Count = fn(&Report) -> u64;
+type Count<T> = fn(&T) -> u64;
 
 /// Outcomes that are assigned by dispatchers. All others are assigned by workers.
 const DISPATCHER_OUTCOMES: [&str; 4] = ["link_full", "shed_dropping", "shed_emergency", "shed_over_budget"];
@@ -46,113 +46,80 @@ pub(crate) const CONNECTIONS_REFUSED: &str = "connections_refused";
 /// Loss reason for records that an overloaded decoder has shed.
 pub(crate) const RECORDS_SHED: &str = "overload";
 
-fn records_shed(report: &Report) -> u64 {
-    report.ledger.inputs.iter().filter_map(|input| input.records.as_ref()?.dropped.get(RECORDS_SHED)).sum()
-}
+/// The reasons why the engine does not read a datagram.
+const UNREAD: &[(&str, Count<Datagrams>)] = &[
+    ("rx_dropped", |datagrams| datagrams.kernel.rx_dropped),
+    ("rx_ring_full", |datagrams| datagrams.kernel.rx_ring_full),
+    ("redirect_failed", |datagrams| datagrams.kernel.redirect_failed),
+    // Datagrams refused in a drain do not count as overload losses.
+    ("socket_dropped", |datagrams| datagrams.socket_dropped.saturating_sub(datagrams.socket_refused)),
+    (SOURCE_REFUSED, |datagrams| datagrams.source_refused + datagrams.socket_source_refused),
+    (SOURCE_OVER_RATE, |datagrams| datagrams.source_over_rate + datagrams.socket_source_over_rate),
+    ("filtered", |datagrams| datagrams.filtered),
+    ("refused", |datagrams| datagrams.refused + datagrams.socket_refused),
+];
 
-fn lines_refused(report: &Report) -> u64 {
-    report.ledger.inputs.iter().map(|input| input.lines_refused).sum()
-}
+/// The reasons why the engine does not accept valid data that it has read.
+const REFUSED: &[(&str, Count<Ledger>)] = &[
+    (NOT_ALLOWED, |ledger| ledger.tcp_frames.refused),
+    (RECORDS_SHED, |ledger| ledger.inputs.iter().filter_map(|it| it.records.as_ref()?.dropped.get(RECORDS_SHED)).sum()),
+    (LINES_REFUSED, |ledger| ledger.inputs.iter().map(|it| it.lines_refused).sum()),
+    (CONNECTIONS_REFUSED, |ledger| ledger.inputs.iter().filter_map(|it| Some(it.stream?.connections_refused)).sum()),
+];
 
-fn connections_refused(report: &Report) -> u64 {
-    report.ledger.inputs.iter().filter_map(|input| input.stream).map(|stream| stream.connections_refused).sum()
+fn dispatched(report: &Report) -> u64 {
+    let classes = ["dispatched_realtime", "dispatched_transactional", "dispatched_batch"];
+    classes.iter().filter_map(|name| report.counters.get(*name)).sum()
 }
 
 pub(super) fn between(step: &Step<'_>) -> Vec<Stage> {
-    let dead_lettered = |report: &Report| report.ledger.events.dead_lettered.clone();
-    let lost = |report: &Report| report.ledger.events.lost.clone();
-    let by_dispatchers = |reason: &str| DISPATCHER_OUTCOMES.contains(&reason);
+    let stage = |name, count: Count<Report>, losses| Stage { name, unit: "events", per_s: step.rate(count), losses };
+    let unread = UNREAD.iter().filter_map(|(reason, count)| loss(step, reason, |ledger| count(&ledger.datagrams)));
+    let per_s = step.rate(|report| report.ledger.datagrams.consumed + report.ledger.datagrams.socket_received);
+    let received = Stage { name: "received", unit: "datagrams", per_s, losses: unread.collect() };
+
+    let mut refused = reasons(step, |ledger| &ledger.datagrams.malformed, false);
+    refused.extend(reasons(step, |ledger| &ledger.tcp_frames.malformed, false));
+    refused.extend(REFUSED.iter().filter_map(|(reason, count)| loss(step, reason, count)));
+
+    let duplicates = loss(step, "duplicate", |ledger| ledger.events.duplicate);
+    let mut outcomes = Vec::from_iter(duplicates.map(|loss| Loss { is_kept: true, ..loss }));
+    outcomes.extend(reasons(step, |ledger| &ledger.events.dead_lettered, true));
+    outcomes.extend(reasons(step, |ledger| &ledger.events.lost, false));
+    let (of_dispatchers, of_workers) =
+        outcomes.into_iter().partition(|loss| DISPATCHER_OUTCOMES.contains(&loss.reason.as_str()));
+
+    let processed = |report: &Report| report.ledger.events.processed.total() + report.ledger.events.discarded;
     let mut stages = vec![
-        Stage {
-            name: "received",
-            unit: "datagrams",
-            per_s: step.rate(|report| report.ledger.datagrams.consumed + report.ledger.datagrams.socket_received),
-            losses: counted(
-                step,
-                &[
-                    ("rx_dropped", |report| report.ledger.datagrams.kernel.rx_dropped),
-                    ("rx_ring_full", |report| report.ledger.datagrams.kernel.rx_ring_full),
-                    ("redirect_failed", |report| report.ledger.datagrams.kernel.redirect_failed),
-                    // Datagrams refused in a drain do not count as overload losses.
-                    ("socket_dropped", |report| {
-                        let datagrams = &report.ledger.datagrams;
-                        datagrams.socket_dropped.saturating_sub(datagrams.socket_refused)
-                    }),
-                    (SOURCE_REFUSED, |report| {
-                        let datagrams = &report.ledger.datagrams;
-                        datagrams.source_refused + datagrams.socket_source_refused
-                    }),
-                    (SOURCE_OVER_RATE, |report| {
-                        let datagrams = &report.ledger.datagrams;
-                        datagrams.source_over_rate + datagrams.socket_source_over_rate
-                    }),
-                    ("filtered", |report| report.ledger.datagrams.filtered),
-                    ("refused", |report| report.ledger.datagrams.refused + report.ledger.datagrams.socket_refused),
-                ],
-            ),
-        },
-        Stage {
-            name: "accepted",
-            unit: "events",
-            per_s: step.rate(|report| report.ledger.events.accepted),
-            losses: [
-                reasons(step, |report| report.ledger.datagrams.malformed.clone(), false),
-                reasons(step, |report| report.ledger.tcp_frames.malformed.clone(), false),
-                counted(step, &[(NOT_ALLOWED, |report| report.ledger.tcp_frames.refused)]),
-                counted(step, &[(RECORDS_SHED, records_shed)]),
-                counted(step, &[(LINES_REFUSED, lines_refused), (CONNECTIONS_REFUSED, connections_refused)]),
-            ]
-            .concat(),
-        },
-        Stage {
-            name: "dispatched",
-            unit: "events",
-            per_s: step.rate(|report| {
-                let classes = ["dispatched_realtime", "dispatched_transactional", "dispatched_batch"];
-                classes.iter().filter_map(|name| report.counters.get(*name)).sum()
-            }),
-            losses: Vec::new(),
-        },
-        Stage {
-            name: "processed",
-            unit: "events",
-            per_s: step.rate(|report| report.ledger.events.processed.total() + report.ledger.events.discarded),
-            losses: counted(step, &[("duplicate", |report| report.ledger.events.duplicate)]),
-        },
+        received,
+        stage("accepted", |report| report.ledger.events.accepted, refused),
+        stage("dispatched", dispatched, of_dispatchers),
+        stage("processed", processed, of_workers),
     ];
-    stages[3].losses.iter_mut().for_each(|loss| loss.is_kept = true);
-    for loss in [reasons(step, dead_lettered, true), reasons(step, lost, false)].concat() {
-        stages[if by_dispatchers(&loss.reason) { 2 } else { 3 }].losses.push(loss);
-    }
     if step.now.counters.contains_key("log_records_appended") {
-        let appended = step.rate(|report| report.counters.get("log_records_appended").copied().unwrap_or(0));
-        stages.push(Stage { name: "logged", unit: "events", per_s: appended, losses: Vec::new() });
+        let appended = |report: &Report| report.counters.get("log_records_appended").copied().unwrap_or(0);
+        stages.push(stage("logged", appended, Vec::new()));
     }
     let subscriptions = &step.now.ledger.subscriptions;
     if subscriptions.matched + subscriptions.overflowed > 0 {
-        let mut losses = reasons(step, |report| report.ledger.subscriptions.dropped.clone(), false);
-        losses.extend(counted(step, &[("overflowed", |report| report.ledger.subscriptions.overflowed)]));
-        let per_s = step.rate(|report| report.ledger.subscriptions.delivered);
-        stages.push(Stage { name: "delivered", unit: "events", per_s, losses });
+        let mut losses = reasons(step, |ledger| &ledger.subscriptions.dropped, false);
+        losses.extend(loss(step, "overflowed", |ledger| ledger.subscriptions.overflowed));
+        stages.push(stage("delivered", |report| report.ledger.subscriptions.delivered, losses));
     }
     stages
 }
 
-fn counted(step: &Step<'_>, counts: &[(&str, Count)]) -> Vec<Loss> {
-    let loss = |(reason, count): &(&str, Count)| Loss {
-        reason: (*reason).to_owned(),
-        per_s: step.rate(count),
-        total: count(step.now),
-        is_kept: false,
-    };
-    counts.iter().map(loss).filter(|loss| loss.total > 0).collect()
+/// Returns the loss with this `count`, if it has ever occurred.
+fn loss(step: &Step<'_>, reason: &str, count: impl Fn(&Ledger) -> u64) -> Option<Loss> {
+    let count = |report: &Report| count(&report.ledger);
+    let total = count(step.now);
+    (total > 0).then(|| Loss { reason: reason.to_owned(), per_s: step.rate(count), total, is_kept: false })
 }
 
-fn reasons(step: &Step<'_>, of: impl Fn(&Report) -> ByReason, is_kept: bool) -> Vec<Loss> {
-    let now = of(step.now);
+fn reasons(step: &Step<'_>, of: fn(&Ledger) -> &ByReason, is_kept: bool) -> Vec<Loss> {
     let loss = |(reason, total): (&&'static str, &u64)| {
-        let count = |report: &Report| of(report).get(*reason).copied().unwrap_or(0);
+        let count = |report: &Report| of(&report.ledger).get(*reason).copied().unwrap_or(0);
         Loss { reason: (*reason).to_owned(), per_s: step.rate(count), total: *total, is_kept }
     };
-    now.iter().map(loss).collect()
+    of(&step.now.ledger).iter().map(loss).collect()
 }
