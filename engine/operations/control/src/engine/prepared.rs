@@ -338,7 +338,7 @@ fn check_ports(config: &Config, offered: &[Name]) -> Result<(), EngineError> {
             address.set_port(0);
         }
         let bound = match role {
-            Role::Udp => wiring::udp_sockets::check_address(config, address),
+            Role::Udp => wiring::udp_sockets::probe(config, address).map(drop),
             _ => eventstream_server::check_address(address),
         };
         bound.map_err(EngineError)?;

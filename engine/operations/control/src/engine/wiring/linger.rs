@@ -27,8 +27,7 @@ pub(super) fn long_length_ns(storage: &Storage, coalescing_ns: Nanos) -> Nanos {
 
 /// Returns the shortest sync interval, or 0 if any records must not wait.
 fn sync_interval_ns(storage: &Storage, coalescing_ns: Nanos) -> Nanos {
-    let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);
-    let limits = policies.map(|policy| match policy.fsync {
+    let limits = storage.policies().map(|(_, policy)| match policy.fsync {
         FsyncPolicy::Every if coalescing_ns > 0 => policy.fsync_every.as_nanos() as u64,
         FsyncPolicy::Every | FsyncPolicy::Always | FsyncPolicy::Never => 0,
     });

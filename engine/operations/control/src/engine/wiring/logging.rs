@@ -78,17 +78,14 @@ impl Logging {
         }
         eventstream_storage::losses::record_lost_files(&directory)?;
         disk_space::retain_if_low(context.config, &directory)?;
-        let log_id = eventstream_storage::run_loader::for_engine(&directory).map_or_else(
-            |error| {
-                tracing::warn!(
-                    target: LOG_TARGET, %error,
-                    "the event log has no identity (log ID); `eventstream-gateway` cannot bridge this log until \
-                     you fix the cause and restart the engine"
-                );
-                None
-            },
-            |runs| Some(runs.identity().to_owned()),
-        );
+        let runs = eventstream_storage::run_loader::for_engine(&directory).inspect_err(|error| {
+            tracing::warn!(
+                target: LOG_TARGET, %error,
+                "the event log has no identity (log ID); `eventstream-gateway` cannot bridge this log until \
+                 you fix the cause and restart the engine"
+            );
+        });
+        let log_id = runs.ok().map(|runs| runs.identity().to_owned());
         Ok(Some((directory, log_id)))
     }
 
@@ -135,8 +132,7 @@ impl Logging {
         let stream_bytes =
             streams.logs().iter().map(|log| log.view().segments().iter().map(|it| it.end()).sum::<u64>());
         disk_space::warn_if_disk_is_too_small(context.config, Some(stream_bytes.sum()));
-        let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);
-        let never = policies.into_iter().any(|policy| policy.fsync == FsyncPolicy::Never);
+        let never = storage.policies().any(|(_, policy)| policy.fsync == FsyncPolicy::Never);
         Ok(Self {
             streams,
             former,

@@ -47,8 +47,8 @@ pub struct Ports {
 pub(crate) fn choose_udp_port(config: &mut Config, inherited: &[Name]) -> Result<(), EngineError> {
     if config.xdp.is_on() && config.listen.udp_port == 0 {
         let inherited = inherited.iter().find(|name| name.role == eventstream_handover::Role::Udp);
-        config.listen.udp_port =
-            inherited.map_or_else(|| udp_sockets::free_port(config), |name| Ok(name.address.port()))?;
+        let free_port = || udp_sockets::probe(config, (config.listen.udp_address, 0).into()).map_err(EngineError);
+        config.listen.udp_port = inherited.map_or_else(free_port, |name| Ok(name.address.port()))?;
     }
     Ok(())
 }

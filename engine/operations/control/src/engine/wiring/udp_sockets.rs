@@ -10,15 +10,10 @@ use crate::engine::EngineError;
 
 const LOG_TARGET: &str = "eventstream::engine::udp_sockets";
 
-/// Returns a UDP port that was free at the time of the call.
-pub(crate) fn free_port(config: &Config) -> Result<u16, EngineError> {
-    let socket = UdpSocket::bind(&UdpSocketOptions { port: 0, ..options(config) }).map_err(EngineError)?;
+/// Binds a socket to `address` and closes it again. Returns its port, which is a free one if `address` has none.
+pub(crate) fn probe(config: &Config, address: SocketAddr) -> Result<u16, String> {
+    let socket = UdpSocket::bind(&UdpSocketOptions { address: address.ip(), port: address.port(), ..options(config) })?;
     Ok(socket.local_port())
-}
-
-/// Checks that a socket can be bound to `address`.
-pub(crate) fn check_address(config: &Config, address: SocketAddr) -> Result<(), String> {
-    UdpSocket::bind(&UdpSocketOptions { address: address.ip(), port: address.port(), ..options(config) }).map(drop)
 }
 
 pub(super) fn options(config: &Config) -> UdpSocketOptions {
