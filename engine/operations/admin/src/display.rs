@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use eventstream_control::health::overview::short;
 use eventstream_control::health::{self};
 use eventstream_metrics::{
-    ApplicationReport, BridgeReport, ByReason, Finding, InputFlow, QueueReport, Report, RunnerReport, Rx,
+    ApplicationReport, BridgeReport, ByReason, Finding, InputFlow, Ledger, QueueReport, Report, RunnerReport, Rx,
 };
 use eventstream_text::escape::{escaped, escaped_json};
 
@@ -23,29 +23,27 @@ pub fn json_for_stdout(json: String) -> String {
 /// Formats the periodic status line from the difference between two reports.
 #[derive(Debug, Default)]
 pub struct StatusLine {
-    last: Option<(f64, Totals)>,
-    loads: Loads,
+    before: Report,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-struct Totals {
-    datagrams: u64,
-    events: u64,
-    bytes: u64,
-    drops: u64,
-    malformed: u64,
-}
-
-/// Busy and elapsed time of each runner, in nanoseconds.
-type Loads = Vec<(u64, u64)>;
-
-/// Returns the utilization of the busiest runner between two samples, in percent.
-fn busiest(now: &Loads, before: &Loads) -> u64 {
-    let share = |(index, (busy, elapsed)): (usize, &(u64, u64))| {
-        let (busy_before, elapsed_before) = before.get(index).copied().unwrap_or_default();
-        busy.saturating_sub(busy_before) * 100 / elapsed.saturating_sub(elapsed_before).max(1)
+/// Returns the utilization of the busiest runner between two reports, in percent.
+fn busiest(now: &Report, before: &Report) -> u64 {
+    let share = |(index, runner): (usize, &RunnerReport)| {
+        let (busy_ns, elapsed_ns) = before.runners.get(index).map_or((0, 0), |old| (old.busy_ns, old.elapsed_ns));
+        runner.busy_ns.saturating_sub(busy_ns) * 100 / runner.elapsed_ns.saturating_sub(elapsed_ns).max(1)
     };
-    now.iter().enumerate().map(share).max().unwrap_or(0).min(100)
+    now.runners.iter().enumerate().map(share).max().unwrap_or(0).min(100)
+}
+
+fn completed(report: &Report) -> u64 {
+    let events = &report.ledger.events;
+    events.processed.total() + events.discarded + events.duplicate
+}
+
+fn drops(report: &Report) -> u64 {
+    let Ledger { datagrams, events, .. } = &report.ledger;
+    let kernel = &datagrams.kernel;
+    kernel.rx_dropped + kernel.rx_ring_full + kernel.redirect_failed + datagrams.socket_dropped + total(&events.lost)
 }
 
 fn total(reasons: &ByReason) -> u64 {
@@ -72,45 +70,30 @@ fn micros(ns: u64) -> String {
 impl StatusLine {
     /// Returns the status line for `report`. Rates cover the time since the previous report.
     pub fn next(&mut self, report: &Report) -> String {
-        let ledger = &report.ledger;
-        let kernel = &ledger.datagrams.kernel;
-        let now = Totals {
-            datagrams: ledger.datagrams.consumed + ledger.datagrams.socket_received,
-            events: ledger.events.processed.total() + ledger.events.discarded + ledger.events.duplicate,
-            bytes: report.counters.get("bytes_received").copied().unwrap_or(0),
-            drops: kernel.rx_dropped
-                + kernel.rx_ring_full
-                + kernel.redirect_failed
-                + ledger.datagrams.socket_dropped
-                + total(&ledger.events.lost),
-            malformed: total(&ledger.datagrams.malformed),
-        };
-        let (then, before) = self.last.replace((report.seconds, now)).unwrap_or_default();
-        let seconds = (report.seconds - then).max(1e-3);
-        let rate = |now: u64, before: u64| short(now.saturating_sub(before) as f64 / seconds);
+        let before = std::mem::replace(&mut self.before, report.clone());
+        let seconds = (report.seconds - before.seconds).max(1e-3);
+        let rate = |count: fn(&Report) -> u64| count(report).saturating_sub(count(&before)) as f64 / seconds;
         let queued: u64 = report.depths.values().sum::<u64>() + report.backlog.events;
         let pool = &report.frames;
         let (span, p50, p99) = report.latency_ns.headline();
-        let loads = report.runners.iter().map(|runner| (runner.busy_ns, runner.elapsed_ns)).collect();
-        let busy = busiest(&loads, &self.loads);
-        self.loads = loads;
         let mut line = format!(
             "{:>5.0}s {:<9} {:>7} dgram/s {:>7} events/s {:>6.2} Gbit/s  queued {:>6}  frames {:>3}% free  drops {:>7}/s  dead {:>6}  busy {:>3}%  {span} p50 {} p99 {} µs",
             report.seconds,
             report.state,
-            rate(now.datagrams, before.datagrams),
-            rate(now.events, before.events),
-            now.bytes.saturating_sub(before.bytes) as f64 * 8.0 / 1e9 / seconds,
+            short(rate(|report| report.ledger.datagrams.consumed + report.ledger.datagrams.socket_received)),
+            short(rate(completed)),
+            rate(|report| report.counters.get("bytes_received").copied().unwrap_or(0)) * 8.0 / 1e9,
             queued,
             (pool.free + pool.kernel) * 100 / pool.slots.max(1),
-            rate(now.drops, before.drops),
-            short(total(&ledger.events.dead_lettered) as f64),
-            busy,
+            short(rate(drops)),
+            short(total(&report.ledger.events.dead_lettered) as f64),
+            busiest(report, &before),
             micros(p50),
             micros(p99),
         );
-        if now.malformed > before.malformed {
-            line += &format!("  malformed {}/s", rate(now.malformed, before.malformed));
+        let malformed_per_s = rate(|report| total(&report.ledger.datagrams.malformed));
+        if malformed_per_s > 0.0 {
+            line += &format!("  malformed {}/s", short(malformed_per_s));
         }
         // Any user can read this line through systemd, so it shows no more than `/readyz` does.
         let is_shown = |finding: &&Finding| finding.unready_reason.is_some() && finding.condition != report.state;
