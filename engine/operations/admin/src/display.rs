@@ -1,11 +1,12 @@
 //! Formats the report as text: the periodic status line, and the tables printed by `status` and at shutdown.
 
-use std::fmt::Write;
+use std::collections::BTreeMap;
+use std::fmt::{Display, Write};
 use std::io::IsTerminal as _;
 use std::sync::LazyLock;
 
+use eventstream_control::health;
 use eventstream_control::health::overview::short;
-use eventstream_control::health::{self};
 use eventstream_metrics::{
     ApplicationReport, BridgeReport, ByReason, Finding, InputFlow, Ledger, QueueReport, Report, RunnerReport, Rx,
 };
@@ -52,15 +53,10 @@ fn total(reasons: &ByReason) -> u64 {
 
 /// Formats a number with thousands separators, for example `1234567` as `1,234,567`.
 fn grouped(count: u64) -> String {
-    let digits = count.to_string();
-    let mut out = String::new();
-    for (index, digit) in digits.chars().enumerate() {
-        if index > 0 && (digits.len() - index).is_multiple_of(3) {
-            out.push(',');
-        }
-        out.push(digit);
+    match count {
+        ..1000 => count.to_string(),
+        _ => format!("{},{:03}", grouped(count / 1000), count % 1000),
     }
-    out
 }
 
 fn micros(ns: u64) -> String {
@@ -187,7 +183,7 @@ pub fn ledger_table(report: &Report) -> String {
         table.head("packets seen by the XDP program", d.program_runs);
     }
     table.row("steered into AF_XDP", d.steered);
-    table.rows("passed to the kernel: ", d.passed_reasons.iter().map(|(k, v)| (k.as_str(), *v)));
+    table.reasons("passed to the kernel: ", &d.passed_reasons);
     table.row("refused (draining)", d.refused);
     table.row("filtered (wrong checksum)", d.filtered);
     table.row("refused (source not allowed)", d.source_refused);
@@ -223,16 +219,10 @@ pub fn ledger_table(report: &Report) -> String {
     table.row("processed realtime", e.processed.realtime);
     table.row("processed transactional", e.processed.transactional);
     table.row("processed batch", e.processed.batch);
-    if e.discarded > 0 {
-        table.row("discarded by handlers", e.discarded);
-    }
-    if e.handed_over > 0 {
-        table.row("handed over to the next run", e.handed_over);
-    }
-    if e.forwarded + e.returned > 0 {
-        table.row("forwarded to the cluster's leader", e.forwarded);
-        table.row("returned to their senders", e.returned);
-    }
+    table.row("discarded by handlers", e.discarded);
+    table.row("handed over to the next run", e.handed_over);
+    table.row("forwarded to the cluster's leader", e.forwarded);
+    table.row("returned to their senders", e.returned);
     table.row("duplicate", e.duplicate);
     table.note("deduplication ids evicted early", report.dedup.map_or(0, |dedup| dedup.evicted_early));
     table.reasons("dead-lettered: ", &e.dead_lettered);
@@ -258,14 +248,14 @@ pub fn ledger_table(report: &Report) -> String {
             table.note("connections interrupted", stream.connections_interrupted);
         }
         if let Some(records) = records {
-            table.rows("undecodable: ", records.undecodable.iter().map(|(reason, count)| (reason.as_str(), *count)));
+            table.reasons("undecodable: ", &records.undecodable);
             table.head(&format!("records decoded by input {name}"), records.decoded);
             table.row("kept", records.kept);
             table.row("filtered", records.filtered);
             table.row("sampled out", records.sampled_out);
             table.row("summarized only", records.summarized_only);
             table.note("waiting for a template", records.waiting_for_template);
-            table.rows("dropped: ", records.dropped.iter().map(|(reason, count)| (reason.as_str(), *count)));
+            table.reasons("dropped: ", &records.dropped);
             table.note("summary rows published", records.rows.published);
             table.note("summary rows dropped", records.rows.dropped);
         }
@@ -273,7 +263,7 @@ pub fn ledger_table(report: &Report) -> String {
             table.head(&format!("copies of input {name} to {}", copies.name), copies.offered);
             table.row("sent", copies.sent);
             table.note("waiting", copies.waiting);
-            table.rows("dropped: ", copies.dropped.iter().map(|(reason, count)| (reason.as_str(), *count)));
+            table.reasons("dropped: ", &copies.dropped);
         }
     }
     let acks = &ledger.acks;
@@ -345,12 +335,8 @@ impl Table {
         }
     }
 
-    fn rows<'a>(&mut self, prefix: &str, reasons: impl Iterator<Item = (&'a str, u64)>) {
-        reasons.for_each(|(reason, count)| self.row(&format!("{prefix}{reason}"), count));
-    }
-
-    fn reasons(&mut self, prefix: &str, reasons: &ByReason) {
-        self.rows(prefix, reasons.iter().map(|(reason, count)| (*reason, *count)));
+    fn reasons(&mut self, prefix: &str, reasons: &BTreeMap<impl Display, u64>) {
+        reasons.iter().for_each(|(reason, count)| self.row(&format!("{prefix}{reason}"), *count));
     }
 
     /// Adds an informational row that is not part of any total.
