@@ -8,8 +8,9 @@
 
 use eventstream_control::engine::Control;
 use eventstream_storage::LetterControl;
-use eventstream_storage::format::{LetterQueue, RecordView};
+use eventstream_storage::format::LetterQueue;
 use eventstream_storage::letters::LetterFilter;
+use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::mpsc;
@@ -54,7 +55,7 @@ pub(super) async fn send(query: Query, control: &Control, write: &mut OwnedWrite
     let (sender, mut chunks) = mpsc::channel(CHUNKS);
     let reading = tokio::task::spawn_blocking(move || read(&query, &letters, sender));
     while let Some(chunk) = chunks.recv().await {
-        if write.write_all(&chunk).await.is_err() {
+        if write.write_all(chunk.as_bytes()).await.is_err() {
             break;
         }
     }
@@ -63,8 +64,10 @@ pub(super) async fn send(query: Query, control: &Control, write: &mut OwnedWrite
     Ok(reading.await.map_err(|error| error.to_string())??)
 }
 
-fn read(query: &Query, letters: &LetterControl, chunks: mpsc::Sender<Vec<u8>>) -> Result<u64, String> {
-    let mut lines = Lines { chunks, chunk: Vec::new(), unmatched_bytes: 0 };
+fn read(query: &Query, letters: &LetterControl, chunks: mpsc::Sender<String>) -> Result<u64, String> {
+    let mut chunk = String::new();
+    // The bytes that have been read since the last chunk was sent.
+    let mut scanned_bytes = 0;
     let mut sent = 0;
     for (queue, held) in letters.held()? {
         if query.queue.is_some_and(|wanted| wanted != queue) {
@@ -75,52 +78,26 @@ fn read(query: &Query, letters: &LetterControl, chunks: mpsc::Sender<Vec<u8>>) -
             && let Some(letter) = reader.read().map_err(|error| error.to_string())?
             && query.offset.is_none_or(|offset| offset == letter.offset)
         {
-            let matches = query.filter.matches(&letter);
-            sent += u64::from(matches);
-            if !lines.add(matches.then_some(query.with_payloads), queue, &letter)? {
-                return Ok(sent);
+            scanned_bytes += letter.frame.len();
+            if query.filter.matches(&letter) {
+                let shown = match query.with_payloads {
+                    true => whole(queue, &letter).map_err(|error| error.to_string())?,
+                    false => json!(Row::of(queue, &letter)),
+                };
+                chunk += &format!("{}\n", json!({ "letter": shown }));
+                sent += 1;
+            } else if scanned_bytes >= KEEPALIVE_BYTES && chunk.is_empty() {
+                chunk += "{}\n";
+            }
+            if chunk.len() >= CHUNK_BYTES || scanned_bytes >= KEEPALIVE_BYTES {
+                scanned_bytes = 0;
+                if chunks.blocking_send(std::mem::take(&mut chunk)).is_err() {
+                    return Ok(sent);
+                }
             }
         }
     }
-    lines.send();
+    // The client may have disconnected.
+    let _ = chunks.blocking_send(chunk);
     Ok(sent)
-}
-
-/// Collects lines into chunks.
-struct Lines {
-    chunks: mpsc::Sender<Vec<u8>>,
-    chunk: Vec<u8>,
-    /// Number of bytes read since the last chunk was sent.
-    unmatched_bytes: usize,
-}
-
-impl Lines {
-    /// Processes one dead letter. Returns `false` if the client has disconnected.
-    ///
-    /// `matching` is `None` if the dead letter does not match the query, in which case it is skipped. Otherwise, it
-    /// specifies whether to include the payload in the output.
-    fn add(&mut self, matching: Option<bool>, queue: LetterQueue, letter: &RecordView<'_>) -> Result<bool, String> {
-        self.unmatched_bytes += letter.frame.len();
-        if let Some(with_payload) = matching {
-            let letter = if with_payload { whole(queue, letter) } else { serde_json::to_value(Row::of(queue, letter)) };
-            let line = letter.map(|letter| serde_json::json!({ "letter": letter }));
-            self.line(&line.map_err(|error| error.to_string())?);
-        } else if self.unmatched_bytes >= KEEPALIVE_BYTES && self.chunk.is_empty() {
-            self.line(&serde_json::json!({}));
-        }
-        if self.chunk.len() < CHUNK_BYTES && self.unmatched_bytes < KEEPALIVE_BYTES {
-            return Ok(true);
-        }
-        Ok(self.send())
-    }
-
-    fn line(&mut self, value: &serde_json::Value) {
-        self.chunk.extend_from_slice(value.to_string().as_bytes());
-        self.chunk.push(b'\n');
-    }
-
-    fn send(&mut self) -> bool {
-        self.unmatched_bytes = 0;
-        self.chunks.blocking_send(std::mem::take(&mut self.chunk)).is_ok()
-    }
 }
