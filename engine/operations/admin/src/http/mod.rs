@@ -145,7 +145,7 @@ async fn metrics(Extract(control): Extract<Control>, viewer: Viewer) -> Result<i
     let slow = slow.ok().and_then(Result::ok).unwrap_or_default();
     let text = run_blocking(move || {
         let report = Redactor::new(&viewer, &control).report();
-        prometheus::text(&Readings::with(&report, slow).with_event_data(&viewer, &control))
+        prometheus::text(&Readings::for_scrape(&report, slow, &viewer, &control))
     })
     .await?;
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text))

@@ -18,10 +18,8 @@ pub(super) const METRICS: &[Metric] = &[
             for one in &all.report.senders {
                 out.add(&[&one.input, SenderState::Steady.name()], one.steady);
                 out.add(&[&one.input, SenderState::Silent.name()], one.silent);
-                out.add(
-                    &[&one.input, SenderState::Occasional.name()],
-                    one.listed.saturating_sub(one.steady + one.silent),
-                );
+                let occasional = one.listed.saturating_sub(one.steady + one.silent);
+                out.add(&[&one.input, SenderState::Occasional.name()], occasional);
             }
         },
     ),
@@ -42,10 +40,8 @@ pub(super) const METRICS: &[Metric] = &[
         &["input", "source", "hostname"],
         |all, out| {
             for (input, one) in senders(all) {
-                out.add(
-                    &[input, &one.address, one.hostname.as_deref().filter(|_| !one.is_relay).unwrap_or_default()],
-                    1,
-                );
+                let hostname = one.hostname.as_deref().filter(|_| !one.is_relay);
+                out.add(&[input, &one.address, hostname.unwrap_or_default()], 1);
             }
         },
     ),

@@ -240,7 +240,7 @@ const METRICS: &[Metric] = &[
          of its streams, including records that do not match its filter.",
     )
     .samples(&["kind", "name"], |all, out| {
-        for name in &all.names {
+        for name in &all.slow.names {
             name.lag.into_iter().for_each(|lag| out.add(&[name.kind.as_str(), &name.name], lag));
         }
     }),
@@ -249,16 +249,16 @@ const METRICS: &[Metric] = &[
         "Streams that topics of a durable subscription or consumer group have moved to, but that it does not read.",
     )
     .samples(&["kind", "name"], |all, out| {
-        all.names.iter().for_each(|name| out.add(&[name.kind.as_str(), &name.name], name.unread_streams.len()))
+        all.slow.names.iter().for_each(|name| out.add(&[name.kind.as_str(), &name.name], name.unread_streams.len()))
     }),
     gauge("subscription_members", "Number of clients connected to a durable subscription or consumer group.")
         .samples(&["kind", "name"], |all, out| {
-            all.names.iter().for_each(|name| out.add(&[name.kind.as_str(), &name.name], name.members))
+            all.slow.names.iter().for_each(|name| out.add(&[name.kind.as_str(), &name.name], name.members))
         }),
     gauge("data_disk_free_bytes", "Free space on the file system that holds `storage.directory`.")
-        .samples(&[], |all, out| all.disk.iter().for_each(|disk| out.add(&[], disk.free_bytes))),
+        .samples(&[], |all, out| all.slow.disk.iter().for_each(|disk| out.add(&[], disk.f_bavail * disk.f_frsize))),
     gauge("data_disk_size_bytes", "Size of the file system that holds `storage.directory`.")
-        .samples(&[], |all, out| all.disk.iter().for_each(|disk| out.add(&[], disk.size_bytes))),
+        .samples(&[], |all, out| all.slow.disk.iter().for_each(|disk| out.add(&[], disk.f_blocks * disk.f_frsize))),
     gauge("disk_troubles", "Number of components, such as the event log, that currently cannot write to disk.")
         .value(|report| report.disk_troubles.len() as u64),
     gauge("disk_full", "1 if a component cannot write because the disk is full, otherwise 0.")
