@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 use super::cluster::ClusterRequest;
 use super::letter_lines::{Query, send};
 use super::reload_request::{Reloads, reload};
-use super::reply::{self, ControlError, RawReply, Reply, ReplyCode, invalid_response, lacks_command};
+use super::reply::{self, ControlError, RawReply, ReplyCode, invalid_response, lacks_command};
 use super::senders::Forget;
 use super::summary_tables;
 use super::viewer::Viewer;
@@ -135,10 +135,8 @@ impl Which {
             let found = LetterQueue::ALL.into_iter().find(|queue| queue.as_str() == name);
             found.ok_or_else(|| format!("queue `{name}` is not one of failed, shed"))
         };
-        let named = match &self.reason {
-            Some(name) => Some(parse_reason(name).ok_or_else(|| format!("unknown reason `{name}`"))?),
-            None => None,
-        };
+        let reason = |name| parse_reason(name).ok_or_else(|| format!("unknown reason `{name}`"));
+        let named = self.reason.as_deref().map(reason).transpose()?;
         let filter = LetterFilter {
             reason: named.map(|(reason, _)| reason),
             consumer: named.and_then(|(_, group)| group.map(str::to_owned)),
@@ -163,13 +161,7 @@ pub struct ControlSocket {
 type Takeovers = mpsc::UnboundedSender<std::os::unix::net::UnixStream>;
 
 impl ControlSocket {
-    /// Binds the socket to the first usable path in `paths`, replacing any stale socket file. The iterator is not
-    /// advanced past that path.
-    pub fn bind(paths: impl IntoIterator<Item = PathBuf>) -> Result<Self, String> {
-        Self::open(paths, Descriptors::default(), None)
-    }
-
-    /// Like [`bind`](Self::bind), but reuses the engine's inherited socket, and accepts takeover requests.
+    /// Binds the engine's socket, or reuses its inherited one. Its successors' connections go to `takeovers`.
     pub fn bind_for_restarts(
         paths: impl IntoIterator<Item = PathBuf>,
         control: &Control,
@@ -186,9 +178,12 @@ impl ControlSocket {
             !is_inherited
         });
         // Dropping the socket removes its file again.
-        Self::bind(before_inherited).map(drop).or_else(|error| if is_inherited { Ok(()) } else { Err(error) })
+        let socket = Self::open(before_inherited, Descriptors::default(), None);
+        socket.map(drop).or_else(|error| if is_inherited { Ok(()) } else { Err(error) })
     }
 
+    /// Binds the socket to the first usable path in `paths`, replacing any stale socket file. The iterator is not
+    /// advanced past that path.
     fn open(
         paths: impl IntoIterator<Item = PathBuf>,
         descriptors: Descriptors,
@@ -304,10 +299,7 @@ async fn respond(
             control.set_state(parse_state(&state)?)?;
             RawReply::of(control.state().name())
         }
-        Request::Reload => {
-            let Reply { code, value } = reload(reloads, write).await?;
-            Ok(Reply { code, ..RawReply::of(value)? })
-        }
+        Request::Reload => reload(reloads, write).await,
         Request::DlqList(Listing { which, limit, whole }) => {
             RawReply::of(send(Query::list(&which, limit, whole)?, control, write).await?)
         }
@@ -443,7 +435,8 @@ mod tests {
         fs::write(directory.join("file"), "").unwrap();
         let mut asked = Vec::new();
         let paths = ["file/control.sock", "second/control.sock", "third/control.sock"].map(|path| directory.join(path));
-        let socket = ControlSocket::bind(paths.iter().inspect(|path| asked.push(path.to_path_buf())).cloned()).unwrap();
+        let offered = paths.iter().inspect(|path| asked.push(path.to_path_buf())).cloned();
+        let socket = ControlSocket::open(offered, Descriptors::default(), None).unwrap();
         assert_eq!((socket.path(), &asked[..]), (paths[1].as_path(), &paths[..2]));
         drop(socket);
         assert!(!directory.join("third").exists());

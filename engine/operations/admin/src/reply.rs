@@ -43,12 +43,6 @@ pub struct Reply<V = Value> {
     pub value: V,
 }
 
-impl Reply {
-    pub(super) fn ok(value: impl Into<Value>) -> Self {
-        Self { code: ReplyCode::Ok, value: value.into() }
-    }
-}
-
 /// A reply whose value is JSON text, which takes a tenth of the memory of a tree.
 pub type RawReply = Reply<Box<RawValue>>;
 

@@ -57,6 +57,8 @@ pub fn start(address: SocketAddr, control: Control) -> Result<(SocketAddr, JoinH
     let listener = TcpListener::from_std(listener).map_err(|error| format!("admin: {error}"))?;
     let bound = listener.local_addr().map_err(|error| format!("admin: {error}"))?;
     let is_loopback = bound.ip().to_canonical().is_loopback();
+    // Without authentication, any client could change the levels. That must then be done with a reload.
+    let levels = if control.access().is_some() { put(put_log_level) } else { put(|| async { NEEDS_CONTROL }) };
     let mut router = Router::new()
         .route("/metrics", get(metrics))
         .route("/metrics/summaries", get(summaries))
@@ -70,7 +72,7 @@ pub fn start(address: SocketAddr, control: Control) -> Result<(SocketAddr, JoinH
         .route("/readyz", get(readiness))
         .merge(events::routes())
         .merge(senders::routes())
-        .merge(changes(&control))
+        .route("/log/level", levels)
         .with_state(control.clone())
         // Merge the page before adding the guard, so that the guard covers it too.
         .merge(page::routes(control.clone()));
@@ -111,18 +113,6 @@ const NEEDS_CONTROL: (StatusCode, &str) = (
     StatusCode::FORBIDDEN,
     "this request requires a user with the `admin: [control]` permission; see access.users_file\n",
 );
-
-/// Returns the routes that modify the engine.
-///
-/// These routes are disabled when authentication is off, because any client could use them. Changes must then be made
-/// through the control socket or a reload.
-fn changes(control: &Control) -> Router<Control> {
-    let levels = match control.access() {
-        Some(_) => put(put_log_level),
-        None => put(|| async { NEEDS_CONTROL }),
-    };
-    Router::new().route("/log/level", levels)
-}
 
 /// Runs `read` on a blocking thread, so that waiting for a disk or a drain does not stall other requests.
 pub(super) async fn run_blocking<T: Send + 'static>(
