@@ -91,24 +91,15 @@ pub struct Latencies {
 }
 
 /// The starting point of the `rx_to_handler` span.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, strum::AsRefStr)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum Rx {
     /// The span starts when the XDP program sees the packet.
     XdpProgram,
     /// The span starts when the ingest agent dequeues the datagram, because no packet had a timestamp.
     #[default]
     Consumed,
-}
-
-impl Rx {
-    /// Returns the name used in the report.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::XdpProgram => "xdp_program",
-            Self::Consumed => "consumed",
-        }
-    }
 }
 
 impl Latencies {

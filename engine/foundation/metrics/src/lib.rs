@@ -27,17 +27,16 @@ pub use alerts::{AlertCounts, AlertReport};
 pub use application::{ApplicationMetric, ApplicationReport, ApplicationSeries};
 pub use backlog::BacklogReport;
 pub use bridges::BridgeReport;
-pub use copies::CopyDrop;
-pub use copies::InputCopies;
+pub use copies::{CopyDrop, InputCopies};
 pub use eventstream_core::counters::{Counter, CounterBlock, Counters, Histogram};
 pub use eventstream_core::counters::{DeadLetterReason, LatencySummary, LostReason, MalformedReason, NO_QUORUM};
 pub use eventstream_core::storage_report::{DiskTrouble, StorageReport};
 pub use exporters::ExporterReport;
 pub use finding::{EventData, Finding, HIDDEN, Redaction, Severity};
 pub use inputs::{InputDatagrams, InputFlow, InputSequence, InputStream};
-pub use latency::{Latencies, Rx, Span, StampOrigin};
+pub use latency::{Latencies, Rx, Span, Spans, StampOrigin};
 pub use ledger::{
-    Acks, ByReason, Datagrams, DeadLetters, Events, KernelDrops, Ledger, Processed, Subscriptions, TcpFrames,
+    Acks, ByReason, Datagrams, DeadLetters, Events, KernelDrops, Ledger, Processed, Subscriptions, TcpFrames, Totals,
 };
 pub use lookups::{LookupCounts, LookupTableReport};
 pub use nic::NicDrops;
@@ -51,8 +50,7 @@ pub use report::{
     WorkerReport,
 };
 pub use restart::RestartReport;
-pub use senders::{SenderCounts, SenderListing, SenderReport, SenderState, SequenceLoss};
-pub use {latency::Spans, ledger::Totals, senders::rate_text, senders::seconds_text};
+pub use senders::{SenderCounts, SenderListing, SenderReport, SenderState, SequenceLoss, rate_text, seconds_text};
 
 /// Evaluates a struct expression for a `#[non_exhaustive]` type, which only its own crate could write directly. Fields
 /// that are not listed come from the base, which is evaluated first, or have their default values.

@@ -364,7 +364,7 @@ const METRICS: &[Metric] = &[
         "Always 1. The label gives the starting point of `eventstream_rx_to_handler_ns`: `xdp_program` or \
          `consumed`.",
     )
-    .samples(&["from"], |all, out| out.add(&[all.report.latency_ns.rx_is.as_str()], 1)),
+    .samples(&["from"], |all, out| out.add(&[all.report.latency_ns.rx_is.as_ref()], 1)),
 ];
 
 fn by_reason(reasons: impl Iterator<Item = &'static str>, counts: &ByReason, out: &mut Samples<'_>) {
