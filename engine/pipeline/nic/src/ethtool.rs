@@ -159,19 +159,13 @@ impl<'a> Driver<'a> {
         Ok(Self { socket, interface })
     }
 
-    /// Returns the driver name and the bus address. Each is empty if the driver does not report it.
-    pub fn name_and_bus(&self) -> (String, String) {
-        self.information().map_or_else(Default::default, |reply| (text(&reply.driver), text(&reply.bus)))
-    }
-
-    /// Returns the driver's version. Most in-tree drivers report the kernel's release.
-    pub fn version(&self) -> String {
-        self.information().map_or_else(String::new, |reply| text(&reply.version))
-    }
-
-    fn information(&self) -> Option<DriverInformation> {
+    /// Returns the driver's name, its version and the bus address. Each is empty if the driver does not report it.
+    pub fn information(&self) -> [String; 3] {
         let (driver, version, firmware, bus) = ([0; 32], [0; 32], [0; 32], [0; 32]);
-        self.query(DriverInformation { command: ETHTOOL_GDRVINFO, driver, version, firmware, bus, rest: [0; 64] })
+        let request = DriverInformation { command: ETHTOOL_GDRVINFO, driver, version, firmware, bus, rest: [0; 64] };
+        self.query(request)
+            .map(|reply| [&reply.driver, &reply.version, &reply.bus].map(|it| text(it)))
+            .unwrap_or_default()
     }
 
     pub fn queues(&self) -> Option<Queues> {

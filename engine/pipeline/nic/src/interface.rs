@@ -11,9 +11,9 @@ use std::path::Path;
 
 use super::device::{Device, Interrupt, seen_from_above};
 use super::ethtool::{self, text};
-use super::link_status::LinkStatus;
+use super::link_status::{LinkMessage, LinkStatus};
 use super::links::Links;
-use super::netlink::{self, LINK_HEADER_BYTES, Request, attributes, u16_at, u32_at};
+use super::netlink::{self, LINK_HEADER_BYTES, Request, attributes, u32_at};
 use super::options::Mode;
 use super::profile::{Lower, Profile, kernel_release, pretended_driver};
 
@@ -56,6 +56,8 @@ pub struct Interface {
     pub is_up: bool,
     /// The driver name from ethtool, or empty if the driver does not report one.
     pub driver: String,
+    /// The driver's version. Most in-tree drivers report the kernel's release.
+    pub(super) version: String,
     pub(crate) profile: &'static Profile,
     /// Number of receive queues in use.
     pub queue_count: u32,
@@ -79,7 +81,7 @@ impl Interface {
         let request = Request::new(libc::RTM_GETLINK, libc::NLM_F_DUMP).link(0).without_statistics();
         netlink::query(request, |message| {
             let body = message.body.get(LINK_HEADER_BYTES..).unwrap_or_default();
-            names.extend(attributes(body).find(|(kind, _)| *kind == libc::IFLA_IFNAME).map(|(_, name)| text(name)));
+            names.extend(netlink::find(body, libc::IFLA_IFNAME).map(text));
         })?;
         Ok(names)
     }
@@ -93,7 +95,7 @@ impl Interface {
         self.device().map_or_else(Vec::new, |device| device.nic_interrupts(&self.name, names, self.queue_count))
     }
 
-    fn device(&self) -> Option<Device> {
+    pub(super) fn device(&self) -> Option<Device> {
         Device::of(Path::new("/"), &self.name, &self.bus)
     }
 
@@ -131,67 +133,40 @@ impl Interface {
     }
 
     pub(super) fn at(index: u32) -> io::Result<Self> {
-        Self::named(&LinkStatus::at(index)?.name)
+        Self::of(&LinkMessage::at(index)?)
     }
 
     pub fn named(name: &str) -> io::Result<Self> {
-        let mut found = None;
-        let mut c_name = name.as_bytes().to_vec();
-        c_name.push(0);
-        let request =
-            Request::new(libc::RTM_GETLINK, 0).link(0).attribute(libc::IFLA_IFNAME, &c_name).without_statistics();
-        netlink::query(request, |message| found = found.take().or_else(|| Self::read(&message)))?;
-        let mut interface = found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))?;
-        interface.query_driver()?;
-        Ok(interface)
+        Self::of(&LinkMessage::named(name)?)
     }
 
-    fn read(message: &netlink::Message<'_>) -> Option<Self> {
-        if message.kind != libc::RTM_NEWLINK {
-            return None;
-        }
+    fn of(link: &LinkMessage) -> io::Result<Self> {
         // The caller may have used an alternative name, which sysfs and the NAPI threads do not have.
-        let LinkStatus { name, index, is_up, has_carrier, carrier_losses } = LinkStatus::read(message)?;
+        let LinkStatus { name, index, is_up, has_carrier, carrier_losses } = link.status()?;
+        let ethtool = ethtool::Driver::of(&name)?;
+        let [driver, version, bus] = ethtool.information();
+        let driver = pretended_driver().unwrap_or(driver);
         let mut interface = Self {
-            name,
             index,
-            mtu: 0,
+            mtu: link.number(libc::IFLA_MTU).unwrap_or(0),
             is_up,
-            driver: String::new(),
-            profile: Profile::of("", "", ""),
-            queue_count: 1,
+            profile: Profile::of(&driver, &version, &kernel_release()),
+            // Netlink has only the number of allocated queues.
+            queue_count: ethtool.queue_count().or(link.number(libc::IFLA_NUM_RX_QUEUES)).unwrap_or(1),
             numa_node: None,
-            attached: Vec::new(),
-            bus: String::new(),
-            is_loopback: u16_at(message.body, 2)? == libc::ARPHRD_LOOPBACK,
+            attached: read_attached(link.attribute(libc::IFLA_XDP).unwrap_or_default()),
+            is_loopback: link.is_loopback(),
             has_carrier,
             carrier_losses,
-            ring_descriptors: 0,
+            ring_descriptors: ethtool.ring().map_or(0, |(descriptors, _)| descriptors),
+            name,
+            driver,
+            version,
+            bus,
         };
-        for (kind, content) in attributes(message.body.get(LINK_HEADER_BYTES..)?) {
-            match kind {
-                libc::IFLA_MTU => interface.mtu = u32_at(content, 0)?,
-                // This is the number of allocated queues. The number in use comes from the driver later.
-                libc::IFLA_NUM_RX_QUEUES => interface.queue_count = u32_at(content, 0)?,
-                libc::IFLA_XDP => interface.attached = read_attached(content),
-                _ => {}
-            }
-        }
-        Some(interface)
-    }
-
-    /// Fills in the fields that netlink does not provide. They keep their defaults if the driver lacks ethtool support.
-    fn query_driver(&mut self) -> io::Result<()> {
-        let driver = ethtool::Driver::of(&self.name)?;
-        let (name, bus) = driver.name_and_bus();
-        self.driver = pretended_driver().unwrap_or(name);
-        self.bus = bus;
-        self.profile = Profile::of(&self.driver, &driver.version(), &kernel_release());
-        let own_node = || self.device()?.numa_node();
-        self.numa_node = self.virtual_function().and_then(|function| function.numa_node).or_else(own_node);
-        self.queue_count = driver.queue_count().unwrap_or(self.queue_count);
-        self.ring_descriptors = driver.ring().map_or(0, |(descriptors, _)| descriptors);
-        Ok(())
+        let function_node = interface.virtual_function().and_then(|function| function.numa_node);
+        interface.numa_node = function_node.or_else(|| interface.device()?.numa_node());
+        Ok(interface)
     }
 
     /// Returns whether packets arrive on the queues of other devices, such as a bond's members or the virtual function

@@ -5,7 +5,7 @@
 use std::io;
 
 use super::ethtool::text;
-use super::netlink::{self, LINK_HEADER_BYTES, Message, Request, attributes, u32_at};
+use super::netlink::{self, LINK_HEADER_BYTES, Request, u16_at, u32_at};
 
 /// From linux/if_link.h.
 const IFLA_CARRIER_DOWN_COUNT: u16 = 48;
@@ -25,30 +25,62 @@ pub struct LinkStatus {
 impl LinkStatus {
     /// Queries an interface by name. Fails with `ENODEV` if there is no such interface.
     pub fn named(name: &str) -> io::Result<Self> {
-        let name = [name.as_bytes(), &[0]].concat();
-        Self::query(Request::new(libc::RTM_GETLINK, 0).link(0).attribute(libc::IFLA_IFNAME, &name))
+        LinkMessage::named(name)?.status()
     }
 
     pub(super) fn at(index: u32) -> io::Result<Self> {
-        Self::query(Request::new(libc::RTM_GETLINK, 0).link(index))
+        LinkMessage::at(index)?.status()
+    }
+}
+
+/// The kernel's description of an interface: a `struct ifinfomsg`, followed by attributes.
+#[derive(Default)]
+pub(super) struct LinkMessage(Vec<u8>);
+
+impl LinkMessage {
+    pub fn named(name: &str) -> io::Result<Self> {
+        let name = [name.as_bytes(), &[0]].concat();
+        Self::query(Request::new(libc::RTM_GETLINK, 0).link(0).attribute(libc::IFLA_IFNAME, &name).without_statistics())
     }
 
-    fn query(request: Request) -> io::Result<Self> {
-        let mut found = None;
-        netlink::query(request.without_statistics(), |message| found = Self::read(&message))?;
-        found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))
+    pub fn at(index: u32) -> io::Result<Self> {
+        Self::query(Request::new(libc::RTM_GETLINK, 0).link(index).without_statistics())
     }
 
-    pub(super) fn read(message: &Message<'_>) -> Option<Self> {
-        let flags = u32_at(message.body, 8)?;
-        let all = message.body.get(LINK_HEADER_BYTES..)?;
-        let find = |wanted| attributes(all).find(|(kind, _)| *kind == wanted).map(|(_, content)| content);
-        Some(Self {
-            name: text(find(libc::IFLA_IFNAME)?),
-            index: u32_at(message.body, 4)?,
-            is_up: flags & libc::IFF_UP as u32 != 0,
-            has_carrier: flags & libc::IFF_LOWER_UP as u32 != 0,
-            carrier_losses: find(IFLA_CARRIER_DOWN_COUNT).and_then(|count| u32_at(count, 0)).unwrap_or(0),
+    pub fn query(request: Request) -> io::Result<Self> {
+        let mut body = Vec::new();
+        netlink::query(request, |message| body = message.body.to_vec())?;
+        Ok(Self(body))
+    }
+
+    pub fn attribute(&self, kind: u16) -> Option<&[u8]> {
+        netlink::find(self.0.get(LINK_HEADER_BYTES..)?, kind)
+    }
+
+    pub fn number(&self, kind: u16) -> Option<u32> {
+        u32_at(self.attribute(kind)?, 0)
+    }
+
+    pub fn name(&self) -> Option<String> {
+        self.attribute(libc::IFLA_IFNAME).map(text)
+    }
+
+    pub fn has_flag(&self, flag: libc::c_int) -> bool {
+        u32_at(&self.0, 8).is_some_and(|flags| flags & flag as u32 != 0)
+    }
+
+    pub fn is_loopback(&self) -> bool {
+        u16_at(&self.0, 2) == Some(libc::ARPHRD_LOOPBACK)
+    }
+
+    pub fn status(&self) -> io::Result<LinkStatus> {
+        let (name, index) = self.name().zip(u32_at(&self.0, 4)).ok_or(rustix::io::Errno::NODEV)?;
+        Ok(LinkStatus {
+            name,
+            index,
+            is_up: self.has_flag(libc::IFF_UP),
+            has_carrier: self.has_flag(libc::IFF_LOWER_UP),
+            carrier_losses: self.number(IFLA_CARRIER_DOWN_COUNT).unwrap_or(0),
         })
     }
 }

@@ -194,7 +194,7 @@ fn read(body: &[u8]) -> Option<Link> {
 }
 
 fn find(nested: &[u8], wanted: u16) -> &[u8] {
-    attributes(nested).find(|(kind, _)| *kind == wanted).map_or(&[], |(_, content)| content)
+    netlink::find(nested, wanted).unwrap_or_default()
 }
 
 fn read_kind(information: &[u8]) -> Kind {
@@ -219,16 +219,8 @@ fn is_standby(information: &[u8]) -> bool {
 }
 
 fn read_vlan(data: &[u8]) -> Kind {
-    let mut is_service_tag = false;
-    let mut vlan = None;
-    for (kind, content) in attributes(data) {
-        match kind {
-            IFLA_VLAN_ID => vlan = u16_at(content, 0),
-            IFLA_VLAN_PROTOCOL => is_service_tag = content == SERVICE_TAG,
-            _ => {}
-        }
-    }
-    vlan.map_or(Kind::Other, |id| Kind::Vlan { is_service_tag, id })
+    let is_service_tag = find(data, IFLA_VLAN_PROTOCOL) == SERVICE_TAG;
+    u16_at(find(data, IFLA_VLAN_ID), 0).map_or(Kind::Other, |id| Kind::Vlan { is_service_tag, id })
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use rustix::net::sockopt;
 use super::addresses::interface_with;
 use super::error::describe;
 use super::link_status::LinkStatus;
-use super::netlink::{self, Request, attributes, u32_at};
+use super::netlink::{self, Request, u32_at};
 use super::options::Channel;
 use super::udp_socket::{UdpSocket, UdpSocketOptions, ignore_other_groups, refusal, set_int, set_option};
 
@@ -56,8 +56,8 @@ impl JoinOn {
 fn interface_of_route(group: IpAddr) -> io::Result<u32> {
     let mut found = None;
     netlink::query(Request::new(libc::RTM_GETROUTE, 0).route_to(group), |message| {
-        let mut all = attributes(message.body.get(ROUTE_HEADER_BYTES..).unwrap_or_default());
-        found = all.find(|(kind, _)| *kind == libc::RTA_OIF).and_then(|(_, index)| u32_at(index, 0));
+        let all = message.body.get(ROUTE_HEADER_BYTES..).unwrap_or_default();
+        found = netlink::find(all, libc::RTA_OIF).and_then(|index| u32_at(index, 0));
     })?;
     found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENETUNREACH))
 }

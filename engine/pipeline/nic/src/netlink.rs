@@ -20,6 +20,7 @@ use rustix::net::sockopt::{self, Timeout};
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType};
 
 use super::error::describe;
+use super::udp_socket::set_int;
 
 const ALIGNMENT: usize = 4;
 const MESSAGE_HEADER_BYTES: usize = 16;
@@ -100,6 +101,11 @@ pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
         bytes = bytes.get(length.next_multiple_of(ALIGNMENT)..).unwrap_or_default();
         Some((kind, content))
     })
+}
+
+/// Returns the content of the first attribute of a type.
+pub(super) fn find(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
+    attributes(bytes).find(|(kind, _)| *kind == wanted).map(|(_, content)| content)
 }
 
 pub(super) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
@@ -256,7 +262,8 @@ fn exchange(protocol: Option<Protocol>, request: Request, mut each: impl FnMut(M
     let fd = socket(protocol, SocketFlags::empty())?;
     sockopt::set_socket_timeout(&fd, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
     // With these options, errors omit the copy of the request and include the kernel's explanation.
-    let has_causes = [libc::NETLINK_CAP_ACK, libc::NETLINK_EXT_ACK].iter().all(|option| turn_on(&fd, *option));
+    let turn_on = |option| set_int(fd.as_fd(), libc::SOL_NETLINK, option, 1).is_ok();
+    let has_causes = turn_on(libc::NETLINK_CAP_ACK) && turn_on(libc::NETLINK_EXT_ACK);
     let request = request.finish(SEQUENCE);
     rustix::net::send(&fd, &request, SendFlags::empty())?;
     let is_dump = u16_at(&request, 6).is_some_and(|flags| flags & libc::NLM_F_DUMP as u16 == libc::NLM_F_DUMP as u16);
@@ -286,15 +293,9 @@ fn exchange(protocol: Option<Protocol>, request: Request, mut each: impl FnMut(M
 
 /// Extracts the kernel's explanation from the body of an error message.
 fn cause(error: &[u8]) -> Option<String> {
-    let (_, text) = attributes(error.get(ERROR_HEADER_BYTES..)?).find(|(kind, _)| *kind == NLMSGERR_ATTR_MSG)?;
-    let text = String::from_utf8_lossy(text);
+    let text = String::from_utf8_lossy(find(error.get(ERROR_HEADER_BYTES..)?, NLMSGERR_ATTR_MSG)?);
     let text = text.trim_matches(|c: char| c == '\0' || c.is_whitespace() || c == '.');
     (!text.is_empty()).then(|| text.replace('\n', " "))
-}
-
-/// Enables a netlink socket option, and returns whether the kernel supports it.
-fn turn_on(socket: &OwnedFd, option: libc::c_int) -> bool {
-    super::udp_socket::set_int(socket.as_fd(), libc::SOL_NETLINK, option, 1).is_ok()
 }
 
 #[cfg(test)]

@@ -7,9 +7,10 @@
 
 use std::io;
 
-use super::facts::LinkMessage;
 use crate::ethtool::Driver;
 use crate::interface::Interface;
+use crate::link_status::LinkMessage;
+use crate::netlink::Request;
 use crate::profile::{Counter, Profile};
 
 /// Names and indexes of the fields of `struct rtnl_link_stats64` that count missed packets.
@@ -33,7 +34,7 @@ pub struct InterfaceDrops {
 impl Interface {
     /// Reads the device's drop counters. Needs no privileges.
     pub fn drops(&self) -> io::Result<InterfaceDrops> {
-        let link = LinkMessage::at(self.index)?;
+        let link = LinkMessage::query(Request::new(libc::RTM_GETLINK, 0).link(self.index))?;
         let (name, fields) = link.name().zip(link.attribute(libc::IFLA_STATS64)).ok_or(io::ErrorKind::InvalidData)?;
         let fields: Vec<u64> = fields.as_chunks().0.iter().copied().map(u64::from_ne_bytes).collect();
         let Profile { missed, allowances, .. } = self.profile;

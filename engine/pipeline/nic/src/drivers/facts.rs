@@ -2,14 +2,12 @@
 //!
 //! - **Thread**: control. A property that cannot be queried keeps its default, which triggers no rule.
 
-use std::path::Path;
-use std::{fs, io};
+use std::fs;
 
-use crate::device::Device;
-use crate::ethtool::{Driver, Settings, text};
+use crate::ethtool::{Driver, Settings};
 use crate::interface::Interface;
 use crate::jumbo::{NETDEV_XDP_ACT_BASIC, NETDEV_XDP_ACT_RX_SG, driver_features, lacks_multi_buffer_sockets};
-use crate::netlink::{self, LINK_HEADER_BYTES, Request, attributes, u32_at};
+use crate::link_status::LinkMessage;
 use crate::profile::{Channels, Profile, Support, kernel_release, numbers};
 
 // linux/netdev.h
@@ -59,19 +57,16 @@ impl Facts {
     pub fn of(interface: &Interface) -> Self {
         let name = &interface.name;
         let link = LinkMessage::at(interface.index).unwrap_or_default();
-        let (version, bus) =
-            Driver::of(name).map(|driver| (driver.version(), driver.name_and_bus().1)).unwrap_or_default();
-        let device = Device::of(Path::new("/"), name, &bus);
+        let device = interface.device();
         let attribute = |name| device.as_ref()?.attribute(name);
-        let is_member = u32_at(&link.0, 8).is_some_and(|flags| flags & libc::IFF_SLAVE as u32 != 0);
-        let master = link.number(libc::IFLA_MASTER).filter(|_| is_member);
+        let master = link.number(libc::IFLA_MASTER).filter(|_| link.has_flag(libc::IFF_SLAVE));
         let has_peer =
             interface.profile.channels == Channels::CoverPeer && link.attribute(libc::IFLA_LINK_NETNSID).is_none();
         Self {
             name: name.clone(),
             master: master.and_then(|index| LinkMessage::at(index).ok()?.name()),
             driver: interface.driver.clone(),
-            version,
+            version: interface.version.clone(),
             pci_device_id: attribute("device").and_then(|id| u16::from_str_radix(id.strip_prefix("0x")?, 16).ok()),
             is_virtual: interface.is_virtual(),
             kernel_release: kernel_release(),
@@ -129,28 +124,4 @@ fn peer(index: u32) -> Option<Peer> {
     let in_use = Driver::of(&name).ok()?.queues().map(|queues| queues.transmit_in_use);
     let transmit_queues = in_use.or_else(|| link.number(libc::IFLA_NUM_TX_QUEUES))?;
     Some(Peer { name, mtu: link.number(libc::IFLA_MTU)?, transmit_queues })
-}
-
-/// The kernel's netlink description of an interface, including its statistics.
-#[derive(Default)]
-pub(super) struct LinkMessage(Vec<u8>);
-
-impl LinkMessage {
-    pub fn at(index: u32) -> io::Result<Self> {
-        let mut body = Vec::new();
-        netlink::query(Request::new(libc::RTM_GETLINK, 0).link(index), |message| body = message.body.to_vec())?;
-        Ok(Self(body))
-    }
-
-    pub fn attribute(&self, wanted: u16) -> Option<&[u8]> {
-        attributes(self.0.get(LINK_HEADER_BYTES..)?).find(|(kind, _)| *kind == wanted).map(|(_, content)| content)
-    }
-
-    pub fn name(&self) -> Option<String> {
-        self.attribute(libc::IFLA_IFNAME).map(text)
-    }
-
-    fn number(&self, kind: u16) -> Option<u32> {
-        u32_at(self.attribute(kind)?, 0)
-    }
 }
