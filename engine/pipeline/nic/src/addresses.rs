@@ -48,9 +48,8 @@ pub struct NetWatch {
     socket: OwnedFd,
     interface_index: u32,
     addresses: Addresses,
-    links: Links,
-    local_links: LocalLinks,
-    link: Link,
+    pub(super) links: Links,
+    pub(super) local_links: LocalLinks,
     buffer: Vec<u8>,
 }
 
@@ -60,13 +59,6 @@ pub(super) struct LocalLinks {
     /// The interface's MAC address, encoded by [`eventstream_steer::maps::mac`]. `None` if the link is not Ethernet.
     pub mac: Option<u64>,
     pub links: BTreeSet<LinkKey>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Link {
-    Up,
-    Down,
-    Removed,
 }
 
 /// One of the host's addresses.
@@ -92,7 +84,7 @@ impl NetWatch {
         let socket = netlink::open(groups, SocketFlags::NONBLOCK)?;
         let buffer = vec![0; netlink::BUFFER_BYTES];
         let (addresses, links, local_links) = (Addresses::default(), Links::default(), LocalLinks::default());
-        let mut watch = Self { socket, interface_index, addresses, links, local_links, link: Link::Up, buffer };
+        let mut watch = Self { socket, interface_index, addresses, links, local_links, buffer };
         watch.reload()?;
         Ok(watch)
     }
@@ -115,10 +107,6 @@ impl NetWatch {
         sources
     }
 
-    pub(super) fn local_links(&self) -> &LocalLinks {
-        &self.local_links
-    }
-
     /// Returns the indices of the interface's members, if it is a bond.
     pub(super) fn members(&self) -> impl Iterator<Item = u32> {
         self.links.members(self.interface_index)
@@ -129,14 +117,11 @@ impl NetWatch {
         device == self.interface_index || self.links.is_active_member(self.interface_index, device)
     }
 
-    /// Returns the devices through which `device` receives.
-    pub(super) fn below(&self, device: u32) -> Vec<u32> {
-        self.links.below(device)
-    }
-
     /// Processes pending notifications without blocking, and returns the resulting events.
     pub fn poll(&mut self) -> io::Result<Vec<NetEvent>> {
-        let (addresses, local_links, link) = (self.addresses.clone(), self.local_links.clone(), self.link);
+        let addresses = self.addresses.clone();
+        let local_links = self.local_links.clone();
+        let was_up = self.links.is_up(self.interface_index);
         let (mut is_incomplete, mut has_links) = (false, false);
         loop {
             match rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::empty()) {
@@ -144,7 +129,6 @@ impl NetWatch {
                     for message in messages(&self.buffer[..received]) {
                         self.addresses.apply(&message);
                         has_links |= self.links.apply(&message);
-                        self.link = link_after(self.link, self.interface_index, &message);
                     }
                 }
                 // Drain the queue before reloading. Otherwise, old notifications would undo newer changes whose
@@ -166,12 +150,11 @@ impl NetWatch {
         if self.addresses != addresses || self.local_links != local_links {
             events.push(NetEvent::AddressesChanged);
         }
-        if self.link != link {
-            events.push(match self.link {
-                Link::Up => NetEvent::LinkUp,
-                Link::Down => NetEvent::LinkDown,
-                Link::Removed => NetEvent::LinkRemoved,
-            });
+        match self.links.is_up(self.interface_index) {
+            is_up if is_up == was_up => {}
+            Some(true) => events.push(NetEvent::LinkUp),
+            Some(false) => events.push(NetEvent::LinkDown),
+            None => events.push(NetEvent::LinkRemoved),
         }
         Ok(events)
     }
@@ -183,11 +166,6 @@ impl NetWatch {
         netlink::query(request, |message| addresses.apply(&message))?;
         self.addresses = addresses;
         self.links = Links::load()?;
-        self.link = match self.links.is_up(self.interface_index) {
-            Some(true) => Link::Up,
-            Some(false) => Link::Down,
-            None => Link::Removed,
-        };
         self.update_local_links();
         Ok(())
     }
@@ -259,20 +237,6 @@ fn read_ip(content: &[u8]) -> Option<IpAddr> {
     <[u8; 16]>::try_from(content).ok().map(IpAddr::from)
 }
 
-fn link_after(before: Link, index: u32, message: &Message<'_>) -> Link {
-    if u32_at(message.body, 4) != Some(index) {
-        return before;
-    }
-    match (message.kind, u32_at(message.body, 8)) {
-        // The kernel also sends RTM_DELLINK with AF_BRIDGE when a port leaves its bridge. The interface still exists
-        // then.
-        (libc::RTM_DELLINK, _) if message.body.first() == Some(&(libc::AF_UNSPEC as u8)) => Link::Removed,
-        (libc::RTM_NEWLINK, Some(flags)) if flags & libc::IFF_UP as u32 != 0 => Link::Up,
-        (libc::RTM_NEWLINK, Some(_)) => Link::Down,
-        _ => before,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -293,10 +257,6 @@ mod tests {
 
     fn found(addresses: &Addresses) -> Vec<(u32, IpAddr)> {
         addresses.0.iter().map(|own| (own.interface_index, own.address)).collect()
-    }
-
-    fn link_body(family: i32, index: u32, flags: u32) -> Vec<u8> {
-        [&[family as u8, 0, 0, 0][..], &index.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 4]].concat()
     }
 
     const NEW: u16 = libc::RTM_NEWADDR;
@@ -378,21 +338,9 @@ mod tests {
     }
 
     #[test]
-    fn only_our_own_link_matters() {
-        let (new, del) = (libc::RTM_NEWLINK, libc::RTM_DELLINK);
-        let after = |kind, body: &[u8]| link_after(Link::Up, 7, &Message { kind, body });
-        assert_eq!(after(new, &link_body(0, 7, 0)), Link::Down);
-        assert_eq!(after(new, &link_body(0, 7, libc::IFF_UP as u32)), Link::Up);
-        assert_eq!(after(del, &link_body(0, 7, 0)), Link::Removed);
-        assert_eq!(after(del, &link_body(libc::AF_BRIDGE, 7, 0)), Link::Up);
-        assert_eq!(after(del, &link_body(0, 8, 0)), Link::Up);
-        assert_eq!(after(del, &[]), Link::Up);
-    }
-
-    #[test]
     fn the_host_can_be_watched() {
         let mut watch = NetWatch::new(1).unwrap();
-        assert_ne!(watch.link, Link::Removed);
+        assert!(watch.links.is_up(1).is_some());
         assert!(watch.addresses().iter().all(|address| !address.is_loopback()));
         watch.poll().unwrap();
     }

@@ -371,7 +371,7 @@ impl SteerProgram {
                 }
             }
         }
-        let links = self.host.set_links(watch.local_links())?;
+        let links = self.host.set_links(&watch.local_links)?;
         let addresses = self.host.set_addresses(&self.others.ours(&watch.addresses()))?;
         let sources = self.host.set_local_sources(&watch.local_sources())?;
         self.write_shortcut()?;

@@ -87,7 +87,7 @@ impl ServedDevice {
 
     /// Returns the reason why generic XDP must leave all packets to the kernel socket, if there is one.
     pub fn coalescing_fault(&self, watch: &NetWatch) -> Option<String> {
-        let lower = (self.hook == Some(Hook::Generic)).then(|| watch.below(self.interface.index))?;
+        let lower = (self.hook == Some(Hook::Generic)).then(|| watch.links.below(self.interface.index))?;
         lower.into_iter().find_map(Interface::chaining_obstacle).map(|obstacle| obstacle.to_string())
     }
 

@@ -169,7 +169,7 @@ impl ServedDevice {
             program.pass_coalesced_packets(policy)?;
         }
         self.avoids_zero_copy = without_zero_copy(options, &self.interface).is_some();
-        let affected = [self.interface.index].into_iter().chain(watch.below(self.interface.index));
+        let affected = [self.interface.index].into_iter().chain(watch.links.below(self.interface.index));
         let attached = self.offloads.record(affected, || program.attach(self.position, hook, link));
         attached.map_err(|refusal| match hook {
             Hook::Native => explain(refusal, Mode::NativeCopy, &self.interface, options),
