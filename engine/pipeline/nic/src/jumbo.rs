@@ -16,6 +16,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use super::interface::Interface;
 use super::netlink::{self, Request, u16_at, u32_at};
 use super::options::Mode;
+use super::profile::Support;
 
 /// `XDP_PACKET_HEADROOM`: bytes that the kernel leaves free before a packet.
 pub const PACKET_HEADROOM_BYTES: u32 = 256;
@@ -24,12 +25,13 @@ const TWO_VLAN_TAGS_BYTES: u32 = 8;
 
 // linux/netdev.h
 const NETDEV_CMD_DEV_GET: u8 = 1;
-const NETDEV_XDP_ACT_XSK_ZEROCOPY: u64 = 1 << 3;
 const NETDEV_A_DEV_IFINDEX: u16 = 1;
 const NETDEV_A_DEV_XDP_FEATURES: u16 = 3;
 const NETDEV_A_DEV_XDP_ZC_MAX_SEGS: u16 = 4;
-pub(super) const NETDEV_XDP_ACT_BASIC: u64 = 1;
-pub(super) const NETDEV_XDP_ACT_RX_SG: u64 = 1 << 5;
+const NETDEV_XDP_ACT_BASIC: u64 = 1;
+const NETDEV_XDP_ACT_REDIRECT: u64 = 1 << 1;
+const NETDEV_XDP_ACT_XSK_ZEROCOPY: u64 = 1 << 3;
+const NETDEV_XDP_ACT_RX_SG: u64 = 1 << 5;
 
 /// A missing part of multi-buffer support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,11 +50,11 @@ impl JumboLimit {
         if lacks_multi_buffer_sockets() {
             return Some(Self::Kernel);
         }
-        let (features, zero_copy_frames) = driver_features(interface.index)?;
-        if features & (NETDEV_XDP_ACT_BASIC | NETDEV_XDP_ACT_RX_SG) == NETDEV_XDP_ACT_BASIC {
+        let support = advertised_support(interface.index)?;
+        if support.is_native && !support.is_multi_buffer {
             return Some(Self::Driver);
         }
-        (zero_copy_frames == Some(1)).then_some(Self::ZeroCopy)
+        (support.zero_copy_frames == 1).then_some(Self::ZeroCopy)
     }
 
     /// Describes the effect of the limit.
@@ -78,8 +80,8 @@ impl fmt::Display for JumboLimit {
 impl Interface {
     /// Returns whether the driver advertises a native mode. Returns `None` before Linux 6.3.
     pub(super) fn supports(&self, mode: Mode) -> Option<bool> {
-        let feature = if mode == Mode::NativeZerocopy { NETDEV_XDP_ACT_XSK_ZEROCOPY } else { NETDEV_XDP_ACT_BASIC };
-        driver_features(self.index).map(|(features, _)| features & feature != 0)
+        let support = advertised_support(self.index)?;
+        Some(if mode == Mode::NativeZerocopy { support.zero_copy_frames > 0 } else { support.is_native })
     }
 
     /// Returns the size of the largest packet to steer, if the MTU exceeds the UMEM frame size `frame_bytes`.
@@ -101,8 +103,8 @@ pub(super) fn lacks_multi_buffer_sockets() -> bool {
         .is_ok_and(|socket| rustix::net::bind(&socket, &address) == Err(Errno::INVAL))
 }
 
-/// Returns the driver's XDP features and, if it supports zero-copy mode, its maximum number of frames per packet.
-pub(super) fn driver_features(interface_index: u32) -> Option<(u64, Option<u32>)> {
+/// Returns the XDP features that the driver advertises. Returns `None` before Linux 6.3.
+pub(super) fn advertised_support(interface_index: u32) -> Option<Support> {
     let (mut family, mut features, mut zero_copy_frames) = (None, None, None);
     let request = Request::new(libc::GENL_ID_CTRL as u16, 0).command(libc::CTRL_CMD_GETFAMILY as u8);
     netlink::query_generic(request.attribute(libc::CTRL_ATTR_FAMILY_NAME as u16, b"netdev\0"), |kind, content| {
@@ -119,7 +121,13 @@ pub(super) fn driver_features(interface_index: u32) -> Option<(u64, Option<u32>)
         _ => {}
     })
     .ok()?;
-    Some((features?, zero_copy_frames))
+    let features = features?;
+    Some(Support {
+        is_native: features & NETDEV_XDP_ACT_BASIC != 0,
+        can_redirect: features & NETDEV_XDP_ACT_REDIRECT != 0,
+        is_multi_buffer: features & NETDEV_XDP_ACT_RX_SG != 0,
+        zero_copy_frames: zero_copy_frames.unwrap_or((features & NETDEV_XDP_ACT_XSK_ZEROCOPY != 0).into()),
+    })
 }
 
 #[cfg(test)]

@@ -6,13 +6,9 @@ use std::fs;
 
 use crate::ethtool::{Driver, Settings};
 use crate::interface::Interface;
-use crate::jumbo::{NETDEV_XDP_ACT_BASIC, NETDEV_XDP_ACT_RX_SG, driver_features, lacks_multi_buffer_sockets};
+use crate::jumbo::{advertised_support, lacks_multi_buffer_sockets};
 use crate::link_status::LinkMessage;
 use crate::profile::{Channels, Profile, Support, kernel_release, numbers};
-
-// linux/netdev.h
-const NETDEV_XDP_ACT_REDIRECT: u64 = 1 << 1;
-const NETDEV_XDP_ACT_XSK_ZEROCOPY: u64 = 1 << 3;
 
 /// The other end of a veth pair.
 #[derive(Clone, Debug)]
@@ -74,12 +70,7 @@ impl Facts {
             device_mtu: link.number(libc::IFLA_MAX_MTU).unwrap_or(0),
             queue_count: interface.queue_count,
             settings: Driver::of(name).map(|driver| driver.settings()).unwrap_or_default(),
-            advertised: driver_features(interface.index).map(|(features, frames)| Support {
-                is_native: features & NETDEV_XDP_ACT_BASIC != 0,
-                can_redirect: features & NETDEV_XDP_ACT_REDIRECT != 0,
-                is_multi_buffer: features & NETDEV_XDP_ACT_RX_SG != 0,
-                zero_copy_frames: frames.unwrap_or((features & NETDEV_XDP_ACT_XSK_ZEROCOPY != 0).into()),
-            }),
+            advertised: advertised_support(interface.index),
             page_bytes: rustix::param::page_size() as u32,
             possible_cpus: possible_cpus().unwrap_or(0),
             virtual_functions: attribute("sriov_numvfs").and_then(|count| count.parse().ok()).unwrap_or(0),
