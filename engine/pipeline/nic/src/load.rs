@@ -19,22 +19,15 @@ use super::privileges::{PROGRAM, explain};
 
 const LOG_TARGET: &str = "eventstream::nic::load";
 
-/// The steering object, loaded into the kernel.
-pub(super) struct Loaded {
-    pub ebpf: Ebpf,
-    /// The reason why timestamps are unavailable, or `None` if they are enabled.
-    pub without_stamps: Option<String>,
-}
-
 /// Loads the program `name` from the configured object, or from the built-in one, and configures its per-source rate
-/// limit. The error is a one-line message for the operator.
-pub(super) fn load(options: &XdpOptions, name: &str, is_bond: bool) -> Result<Loaded, String> {
+/// limit. Also returns the reason why timestamps are unavailable, if they are. The error is a one-line message for the
+/// operator.
+pub(super) fn load(options: &XdpOptions, name: &str, is_bond: bool) -> Result<(Ebpf, Option<String>), String> {
     raise_memory_limit();
-    let refusal = match load_with(options, name, is_bond, true) {
-        Ok(ebpf) => return Ok(Loaded { ebpf, without_stamps: None }),
-        Err(refusal) => refusal,
-    };
-    Ok(Loaded { ebpf: load_with(options, name, is_bond, false)?, without_stamps: Some(refusal) })
+    match load_with(options, name, is_bond, true) {
+        Ok(ebpf) => Ok((ebpf, None)),
+        Err(refusal) => Ok((load_with(options, name, is_bond, false)?, Some(refusal))),
+    }
 }
 
 /// Raises `RLIMIT_MEMLOCK`. Kernels before 5.11 charge maps to this limit, and fail with EPERM if it is exceeded.

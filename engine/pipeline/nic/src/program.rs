@@ -16,8 +16,8 @@ use aya::Ebpf;
 use aya::maps::{Array, MapData, PerCpuArray, PerCpuValues, XskMap};
 use eventstream_steer::Verdict;
 use eventstream_steer::maps::{
-    self, CHECKSUM_PASS, MEMBER_COUNT, MODE_PARKED, MODE_REFUSE, MODE_STEER, Members, PASS_PARTIAL_CHECKSUMS,
-    SteerConfig,
+    self, AddressKey, CHECKSUM_PASS, MEMBER_COUNT, MODE_PARKED, MODE_REFUSE, MODE_STEER, Members,
+    PASS_PARTIAL_CHECKSUMS, SteerConfig,
 };
 
 use super::addresses::NetWatch;
@@ -27,12 +27,12 @@ use super::host_maps::{AddressChange, Bitmap, HostMaps};
 use super::interface::{Hook, Interface};
 use super::jumbo::PACKET_HEADROOM_BYTES;
 use super::link_status::LinkStatus;
-use super::load::{Loaded, load, steer, take_map};
+use super::load::{load, steer, take_map};
 use super::options::PortSenders;
 use super::options::{ChecksumPolicy, SteeredChannel, XdpOptions};
 use super::other_sockets::OtherSockets;
 use super::privileges;
-use super::senders::{RefusedSources, SenderMap, SourceRefusal};
+use super::senders::{SenderMap, SourceRefusal, take_refused};
 use super::shortcut::ShortcutMap;
 use super::verdicts::QueueVerdicts;
 
@@ -64,7 +64,7 @@ pub struct SteerProgram {
     settings: SteerConfig,
     host: HostMaps,
     senders: SenderMap,
-    refused_sources: RefusedSources,
+    refused_sources: PerCpuArray<MapData, AddressKey>,
     has_rate: bool,
     /// Version number of the source allow lists, incremented on each change.
     lists: u32,
@@ -73,7 +73,7 @@ pub struct SteerProgram {
     others: OtherSockets,
     /// Number of addresses that did not fit in the map at the last update. Used to avoid repeating the warning.
     without_room: usize,
-    config: Array<MapData, [u32; 4]>,
+    config: Array<MapData, [u8; size_of::<SteerConfig>()]>,
     sockets: XskMap<MapData>,
     verdicts: PerCpuArray<MapData, u64>,
     runs: PerCpuArray<MapData, u64>,
@@ -98,17 +98,7 @@ impl SteerProgram {
         verify_checksum: u32,
         bond: Option<&Interface>,
     ) -> Result<Self, String> {
-        let Loaded { mut ebpf, without_stamps } = load(options, name, bond.is_some())?;
-        let ports = Bitmap::new(take_map(&mut ebpf, maps::PORTS)?);
-        let config = take_map(&mut ebpf, maps::CONFIG)?;
-        let sockets = take_map(&mut ebpf, maps::SOCKETS)?;
-        let verdicts = take_map(&mut ebpf, maps::VERDICTS)?;
-        let runs = take_map(&mut ebpf, maps::RUNS)?;
-        let members = bond.map(|_| take_map(&mut ebpf, maps::MEMBERS)).transpose()?;
-        let host = HostMaps::take(&mut ebpf, &options.multicast_groups)?;
-        let senders = SenderMap::take(&mut ebpf)?;
-        let refused_sources = RefusedSources::take_map(&mut ebpf)?;
-        let shortcut = ShortcutMap::take(&mut ebpf)?;
+        let (mut ebpf, without_stamps) = load(options, name, bond.is_some())?;
         let settings = SteerConfig {
             mode: MODE_STEER,
             verify_checksum,
@@ -119,26 +109,26 @@ impl SteerProgram {
             attachments: Default::default(),
             has_borrowed_links: false,
             devices: Members::default(),
-            members,
+            members: bond.map(|_| take_map(&mut ebpf, maps::MEMBERS)).transpose()?,
             leaves_multicast: bond.is_some_and(Interface::has_independent_members),
-            ebpf,
             name,
             without_stamps,
             settings,
-            host,
-            senders,
-            refused_sources,
+            host: HostMaps::take(&mut ebpf, &options.multicast_groups)?,
+            senders: SenderMap::take(&mut ebpf)?,
+            refused_sources: take_map(&mut ebpf, maps::REFUSED_SOURCES)?,
             has_rate: options.source_rate.is_limited(),
             admitted: Vec::new(),
             lists: 0,
             others: OtherSockets::new(options.udp_address, &options.udp_ports),
             without_room: 0,
-            config,
-            sockets,
-            verdicts,
-            runs,
-            ports,
-            shortcut,
+            config: take_map(&mut ebpf, maps::CONFIG)?,
+            sockets: take_map(&mut ebpf, maps::SOCKETS)?,
+            verdicts: take_map(&mut ebpf, maps::VERDICTS)?,
+            runs: take_map(&mut ebpf, maps::RUNS)?,
+            ports: Bitmap::new(take_map(&mut ebpf, maps::PORTS)?),
+            shortcut: ShortcutMap::take(&mut ebpf)?,
+            ebpf,
         };
         program.admit(&options.senders)?;
         program.set_ports(&options.udp_ports)?;
@@ -164,7 +154,7 @@ impl SteerProgram {
     }
 
     /// Replaces the ports whose datagrams are steered.
-    pub(super) fn set_ports(&mut self, ports: &[u16]) -> Result<(), String> {
+    fn set_ports(&mut self, ports: &[u16]) -> Result<(), String> {
         let bits = ports.iter().copied().map(maps::port_bit);
         self.ports.replace(bits).map_err(|error| format!("port map: {}", describe(&error)))?;
         self.others.set_ports(ports);
@@ -172,8 +162,28 @@ impl SteerProgram {
         self.write_shortcut()
     }
 
+    /// Replaces the steered ports and multicast groups, and the allowed senders. After an error, the previous senders
+    /// remain.
+    pub(super) fn steer_from(
+        &mut self,
+        senders: &[PortSenders],
+        ports: &[u16],
+        groups: &[IpAddr],
+        watch: &NetWatch,
+    ) -> Result<(), String> {
+        let before = self.admit(senders)?;
+        self.host.set_groups(groups);
+        let steered = self.set_ports(ports).and_then(|()| self.follow(watch));
+        if steered.is_err() {
+            self.admit(&before)?;
+        }
+        self.senders.finish()?;
+        self.bump_list_version(self.settings.check_networks != 0)?;
+        steered
+    }
+
     /// Adds the given senders to the allow list, and returns the previous list.
-    pub(super) fn admit(&mut self, senders: &[PortSenders]) -> Result<Vec<PortSenders>, String> {
+    fn admit(&mut self, senders: &[PortSenders]) -> Result<Vec<PortSenders>, String> {
         let has_lists = self.senders.begin(senders)?;
         self.shortcut.open_ports =
             senders.iter().filter(|port| port.networks.is_none()).map(|open| open.port).collect();
@@ -187,13 +197,7 @@ impl SteerProgram {
         if self.settings.check_networks == 0 && !self.has_rate {
             return Vec::new();
         }
-        self.refused_sources.take()
-    }
-
-    /// Removes all senders that were not included in the last call to [`admit`](Self::admit).
-    pub(super) fn refuse_others(&mut self) -> Result<(), String> {
-        self.senders.finish()?;
-        self.bump_list_version(self.settings.check_networks != 0)
+        take_refused(&mut self.refused_sources)
     }
 
     /// Increments the version of the source allow lists, which invalidates the XDP program's cached lookups. Call this
@@ -202,11 +206,6 @@ impl SteerProgram {
         self.lists = self.lists.wrapping_add(1).max(1);
         self.settings.check_networks = if has_lists { self.lists } else { 0 };
         self.write_settings()
-    }
-
-    /// Replaces the steered multicast groups. Takes effect at the next address update.
-    pub(super) fn set_groups(&mut self, groups: &[IpAddr]) {
-        self.host.set_groups(groups);
     }
 
     /// Replaces the multicast channels that are steered.
@@ -328,12 +327,11 @@ impl SteerProgram {
     }
 
     fn write_settings(&mut self) -> Result<(), String> {
-        let SteerConfig { mode, verify_checksum, frame_room, check_networks } = self.settings;
-        let words = [mode, verify_checksum, frame_room, check_networks];
         // The shortcut alone parks the program. A run that has already passed it would refuse its packet if it then
         // found that mode in this map.
-        if mode != MODE_PARKED {
-            self.config.set(0, &words, 0).map_err(|error| format!("steering switch: {}", describe(&error)))?;
+        if self.settings.mode != MODE_PARKED {
+            let written = self.config.set(0, &self.settings.to_bytes(), 0);
+            written.map_err(|error| format!("steering switch: {}", describe(&error)))?;
         }
         self.write_shortcut()
     }
@@ -442,22 +440,5 @@ impl SteerProgram {
     /// Returns the kernel's ID for the program.
     pub fn id(&mut self) -> Option<u32> {
         steer(&mut self.ebpf, self.name).ok()?.info().ok().map(|info| info.id())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_settings_are_written_in_the_programs_order() {
-        use std::mem::offset_of;
-        assert_eq!(size_of::<SteerConfig>(), size_of::<[u32; 4]>());
-        let offsets = [
-            offset_of!(SteerConfig, mode),
-            offset_of!(SteerConfig, verify_checksum),
-            offset_of!(SteerConfig, frame_room),
-        ];
-        assert_eq!((offsets, offset_of!(SteerConfig, check_networks)), ([0, 4, 8], 12));
     }
 }

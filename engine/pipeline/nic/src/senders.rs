@@ -74,33 +74,22 @@ impl SenderMap {
     }
 }
 
-/// The source addresses that the program rejected most recently.
-pub(super) struct RefusedSources {
-    map: PerCpuArray<MapData, AddressKey>,
-}
-
-impl RefusedSources {
-    pub fn take_map(ebpf: &mut Ebpf) -> Result<Self, String> {
-        Ok(Self { map: take_map(ebpf, maps::REFUSED_SOURCES)? })
-    }
-
-    /// Returns the sources rejected since the last call: at most one per reason and CPU.
-    pub fn take(&mut self) -> Vec<(SourceRefusal, IpAddr)> {
-        let mut refused = Vec::new();
-        for (index, why) in [(maps::NOT_ADMITTED, SourceRefusal::Network), (maps::OVER_RATE, SourceRefusal::Rate)] {
-            let Ok(addresses) = self.map.get(&index, 0) else { continue };
-            let before = refused.len();
-            let found = addresses.iter().filter(|address| **address != [0; 16]);
-            refused.extend(found.map(|address| (why, Peer { address: *address, port: 0 }.socket_address().ip())));
-            if refused.len() > before
-                && let Ok(none) = PerCpuValues::try_from(vec![[0; 16]; addresses.len()])
-            {
-                // This may erase a concurrent update, but that sender's next packet records it again.
-                let _ = self.map.set(index, none, 0);
-            }
+/// Empties [`maps::REFUSED_SOURCES`], which has at most one source per reason and CPU.
+pub(super) fn take_refused(map: &mut PerCpuArray<MapData, AddressKey>) -> Vec<(SourceRefusal, IpAddr)> {
+    let mut refused = Vec::new();
+    for (index, why) in [(maps::NOT_ADMITTED, SourceRefusal::Network), (maps::OVER_RATE, SourceRefusal::Rate)] {
+        let Ok(addresses) = map.get(&index, 0) else { continue };
+        let before = refused.len();
+        let found = addresses.iter().filter(|address| **address != [0; 16]);
+        refused.extend(found.map(|address| (why, Peer { address: *address, port: 0 }.socket_address().ip())));
+        if refused.len() > before
+            && let Ok(none) = PerCpuValues::try_from(vec![[0; 16]; addresses.len()])
+        {
+            // This may erase a concurrent update, but that sender's next packet records it again.
+            let _ = map.set(index, none, 0);
         }
-        refused
     }
+    refused
 }
 
 fn failed(error: &MapError) -> String {

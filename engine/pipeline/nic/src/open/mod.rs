@@ -111,25 +111,9 @@ impl NicSetup {
         self.keeper.options.frames
     }
 
-    /// Replaces the steered ports and multicast groups.
-    pub fn steer(&mut self, ports: &[u16], groups: &[IpAddr]) -> Result<(), String> {
-        let Some(program) = &mut self.program else { return Ok(()) };
-        program.set_groups(groups);
-        program.set_ports(ports)?;
-        program.follow(&self.watch)
-    }
-
-    /// Like [`steer`](Self::steer), but also replaces the allowed senders.
+    /// Replaces the steered ports and multicast groups, and the allowed senders.
     pub fn steer_from(&mut self, senders: &[PortSenders], ports: &[u16], groups: &[IpAddr]) -> Result<(), String> {
-        let Some(program) = &mut self.program else { return Ok(()) };
-        let before = program.admit(senders)?;
-        let steered = self.steer(ports, groups);
-        let Some(program) = &mut self.program else { return steered };
-        if steered.is_err() {
-            program.admit(&before)?;
-        }
-        program.refuse_others()?;
-        steered
+        self.program.as_mut().map_or(Ok(()), |program| program.steer_from(senders, ports, groups, &self.watch))
     }
 
     fn check_requirement(&self) -> Result<(), NicError> {
