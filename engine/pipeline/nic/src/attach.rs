@@ -13,7 +13,7 @@
 //! engine [leaves](Attachment::leave) its program on it, and the new one swaps in its own.
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use super::interface::{Hook, Interface};
 use super::netlink::{self, Refusal, Request};
@@ -121,7 +121,8 @@ impl Attachment {
         let link = link.or_else(|| Link::create(program, interface_index, hook).ok());
         if link.is_none() {
             // Either the kernel has no XDP links, or the driver rejected the program. Only netlink reports the reason.
-            attach_over_netlink(program, interface_index, hook)?;
+            let flags = mode_flag(hook) | XDP_FLAGS_UPDATE_IF_NOEXIST;
+            netlink::change(xdp_request(interface_index, program.as_raw_fd(), flags, None))?;
         }
         Ok(Self { interface_index, hook, program: program.try_clone_to_owned()?, link })
     }
@@ -145,24 +146,18 @@ impl Drop for Attachment {
     }
 }
 
-fn attach_over_netlink(program: BorrowedFd<'_>, index: u32, hook: Hook) -> Result<(), Refusal> {
-    let flags = mode_flag(hook) | XDP_FLAGS_UPDATE_IF_NOEXIST;
-    let request = Request::new(libc::RTM_SETLINK, libc::NLM_F_ACK).link(index).nested(libc::IFLA_XDP, |xdp| {
-        xdp.attribute(IFLA_XDP_FD, &program.as_raw_fd().to_ne_bytes()).attribute(IFLA_XDP_FLAGS, &flags.to_ne_bytes())
-    });
-    netlink::change(request)
+/// Builds a request that sets the interface's program to the descriptor `program`, or to none with -1.
+fn xdp_request(index: u32, program: RawFd, flags: u32, expected: Option<RawFd>) -> Request {
+    Request::new(libc::RTM_SETLINK, libc::NLM_F_ACK).link(index).nested(libc::IFLA_XDP, |xdp| {
+        let xdp = xdp.attribute(IFLA_XDP_FD, &program.to_ne_bytes()).attribute(IFLA_XDP_FLAGS, &flags.to_ne_bytes());
+        expected.into_iter().fold(xdp, |xdp, expected| xdp.attribute(IFLA_XDP_EXPECTED_FD, &expected.to_ne_bytes()))
+    })
 }
 
 /// Detaches the `expected` program, unless another program has replaced it. Fails with EBUSY if the program is attached
 /// through a link.
 pub(super) fn detach_over_netlink(index: u32, hook: Hook, expected: BorrowedFd<'_>) -> io::Result<()> {
-    let flags = mode_flag(hook) | XDP_FLAGS_REPLACE;
-    let request = Request::new(libc::RTM_SETLINK, libc::NLM_F_ACK).link(index).nested(libc::IFLA_XDP, |xdp| {
-        xdp.attribute(IFLA_XDP_FD, &(-1_i32).to_ne_bytes())
-            .attribute(IFLA_XDP_FLAGS, &flags.to_ne_bytes())
-            .attribute(IFLA_XDP_EXPECTED_FD, &expected.as_raw_fd().to_ne_bytes())
-    });
-    netlink::query(request, |_| {})
+    netlink::query(xdp_request(index, -1, mode_flag(hook) | XDP_FLAGS_REPLACE, Some(expected.as_raw_fd())), |_| {})
 }
 
 const fn mode_flag(hook: Hook) -> u32 {

@@ -27,20 +27,13 @@ pub enum NicError {
 /// Formats an error with its chain of sources, adding the errno name to OS errors. The chain matters because some
 /// libraries only report the errno in the source.
 pub fn describe(error: &(dyn Error + 'static)) -> String {
-    let mut parts: Vec<String> = Vec::new();
-    let mut next = Some(error);
-    while let Some(error) = next {
+    let text = |error: &(dyn Error + 'static)| {
         let code = error.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error);
-        let text = match code {
-            Some(code) => named(code),
-            None => error.to_string(),
-        };
-        // Transparent wrappers repeat their source.
-        if parts.last() != Some(&text) {
-            parts.push(text);
-        }
-        next = error.source();
-    }
+        code.map_or_else(|| error.to_string(), named)
+    };
+    let mut parts = Vec::from_iter(std::iter::successors(Some(error), |&error| error.source()).map(text));
+    // Transparent wrappers repeat their source.
+    parts.dedup();
     parts.join(": ")
 }
 

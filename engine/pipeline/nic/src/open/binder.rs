@@ -4,14 +4,13 @@
 
 use std::time::{Duration, Instant};
 
+use super::LOG_TARGET;
 use crate::drivers::Facts;
 use crate::interface::{Hook, Interface};
 use crate::options::{Mode, XdpOptions};
 use crate::queue::{zero_copy_frames, zero_copy_rx_ring};
 use crate::umem::{SocketError, Umem, UnboundSocket};
 use crate::xsk::{Binding, XskHandle, XskRings, XskSpec};
-
-const LOG_TARGET: &str = "eventstream::nic::keeper";
 
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// Time to wait for the kernel to release the sockets of an engine that has just stopped, in total and per queue. i40e

@@ -4,6 +4,7 @@
 
 use std::time::Instant;
 
+use super::LOG_TARGET;
 use super::binder::without_zero_copy;
 use super::evidence::{Reading, Repair};
 use super::served_device::ServedDevice;
@@ -12,8 +13,6 @@ use crate::addresses::NetWatch;
 use crate::interface::{Hook, Interface};
 use crate::options::XdpOptions;
 use crate::program::SteerProgram;
-
-const LOG_TARGET: &str = "eventstream::nic::keeper";
 
 const NOT_RUNNING: &str = "the driver does not run the steering program";
 

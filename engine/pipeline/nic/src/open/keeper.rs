@@ -17,7 +17,7 @@ use super::evidence::CutWatch;
 use super::losses::DeviceLosses;
 use super::served_device::ServedDevice;
 use super::served_queue::close_all;
-use super::{NicSetup, QueueMode};
+use super::{LOG_TARGET, NicSetup, QueueMode};
 use crate::addresses::NetWatch;
 use crate::busy_poll::BusyPolling;
 use crate::interface::Interface;
@@ -25,8 +25,6 @@ use crate::link_status::LinkStatus;
 use crate::offloads::{Offload, SuspendedOffloads};
 use crate::options::XdpOptions;
 use crate::program::SteerProgram;
-
-const LOG_TARGET: &str = "eventstream::nic::keeper";
 
 /// Interval between checks of the interface. A check takes about ten system calls per device, and one per queue.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

@@ -7,10 +7,9 @@ use std::collections::BTreeMap;
 
 use eventstream_text::throttle::Throttle;
 
+use super::LOG_TARGET;
 use crate::drivers::InterfaceDrops;
 use crate::interface::Interface;
-
-const LOG_TARGET: &str = "eventstream::nic::keeper";
 
 /// The losses of one device since the engine opened it. They include traffic that is not for the engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

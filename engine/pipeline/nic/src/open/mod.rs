@@ -46,6 +46,8 @@ use super::queue::XskQueue;
 use super::umem::Umem;
 use super::xsk::XskRings;
 
+const LOG_TARGET: &str = "eventstream::nic::keeper";
+
 /// The receive mode of one queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueMode {

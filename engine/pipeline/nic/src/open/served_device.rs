@@ -8,12 +8,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::QueueMode;
 use super::binder::{Binder, ReleaseWait, explain, without_zero_copy};
 use super::evidence::RunWatch;
 use super::link_changes::LinkChanges;
 use super::losses::LossWatch;
 use super::served_queue::{ServedQueue, close_all};
+use super::{LOG_TARGET, QueueMode};
 use crate::addresses::NetWatch;
 use crate::attach::Link;
 use crate::busy_poll::BusyPolling;
@@ -24,8 +24,6 @@ use crate::options::{Attach, ChecksumPolicy, Mode, Require, XdpOptions};
 use crate::profile::Lower;
 use crate::program::SteerProgram;
 use crate::stale::detach_stale_programs;
-
-const LOG_TARGET: &str = "eventstream::nic::keeper";
 
 /// Interval between attempts to attach the program after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use eventstream_steer::maps::SHARED_ROW;
 
+use super::LOG_TARGET;
 use super::binder::Socket;
 use super::evidence::ArrivalWatch;
 use crate::options::Mode;
@@ -12,8 +13,6 @@ use crate::program::SteerProgram;
 use crate::renewal::Renewal;
 use crate::umem::Umem;
 use crate::xsk::XskRings;
-
-const LOG_TARGET: &str = "eventstream::nic::keeper";
 
 /// Time without a heartbeat after which an agent is considered stuck in a handler. An idle agent sends ten heartbeats
 /// per second.
