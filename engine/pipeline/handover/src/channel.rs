@@ -1,19 +1,17 @@
 //! The connection between a predecessor and its successor: one JSON message per line, some with a descriptor.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
-use rustix::io::retry_on_intr;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-};
+use rustix::io::Errno;
+use rustix::net::RecvFlags;
 use serde::{Deserialize, Serialize};
 
 use super::WantedConnections;
+use super::ancillary::{receive_with, send_with};
 
 /// Maximum length of a message. The longest is an offer, with up to 100 bytes per descriptor.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
@@ -51,13 +49,6 @@ pub struct Offer {
     pub cluster_settings: BTreeMap<String, String>,
 }
 
-impl Offer {
-    /// Returns the names of the descriptors.
-    pub fn names(&self) -> &[String] {
-        &self.names
-    }
-}
-
 pub(super) struct Channel {
     pub stream: UnixStream,
     buffer: Vec<u8>,
@@ -85,22 +76,13 @@ impl Channel {
                 return Err(io::Error::other(format!("a message is longer than {MESSAGE_BYTES_MAX} bytes")));
             }
             // The kernel stops a read after a message that has a descriptor.
-            let (mut bytes, mut space) = ([0; 4096], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
-            let mut control = RecvAncillaryBuffer::new(&mut space);
-            let received = retry_on_intr(|| {
-                let buffers = &mut [IoSliceMut::new(&mut bytes)];
-                rustix::net::recvmsg(&self.stream, buffers, &mut control, RecvFlags::CMSG_CLOEXEC)
-            });
-            let count = match received.map(|received| received.bytes) {
-                Ok(0) | Err(rustix::io::Errno::CONNRESET) => return Ok(None),
-                count => count?,
+            let mut bytes = [0; 4096];
+            let (count, descriptors) = match receive_with(self.stream.as_fd(), &mut bytes, RecvFlags::empty()) {
+                Ok((0, _)) | Err(Errno::CONNRESET) => return Ok(None),
+                received => received?,
             };
             self.buffer.extend_from_slice(&bytes[..count]);
-            for message in control.drain() {
-                if let RecvAncillaryMessage::ScmRights(descriptors) = message {
-                    self.descriptors.extend(descriptors);
-                }
-            }
+            self.descriptors.extend(descriptors);
         }
     }
 
@@ -113,19 +95,9 @@ impl Channel {
 pub(super) fn send(stream: &UnixStream, message: &Message, descriptor: Option<BorrowedFd<'_>>) -> io::Result<()> {
     let mut line = serde_json::to_vec(message)?;
     line.push(b'\n');
-    let mut sent = send_with(stream.as_fd(), &line, descriptor)?;
+    let mut sent = send_with(stream.as_fd(), &line, descriptor.as_slice())?;
     while sent < line.len() {
-        sent += send_with(stream.as_fd(), &line[sent..], None)?;
+        sent += send_with(stream.as_fd(), &line[sent..], &[])?;
     }
     Ok(())
-}
-
-/// Sends `bytes` with an optional descriptor, and returns the number of bytes sent.
-pub(super) fn send_with(socket: BorrowedFd<'_>, bytes: &[u8], descriptor: Option<BorrowedFd<'_>>) -> io::Result<usize> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    if descriptor.is_some() {
-        control.push(SendAncillaryMessage::ScmRights(descriptor.as_slice()));
-    }
-    Ok(retry_on_intr(|| rustix::net::sendmsg(socket, &[IoSlice::new(bytes)], &mut control, SendFlags::NOSIGNAL))?)
 }

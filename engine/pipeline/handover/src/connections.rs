@@ -9,8 +9,7 @@
 //!   which closes the connections.
 
 use std::fs::File;
-use std::io::{self, IoSlice, IoSliceMut, Write as _};
-use std::mem::MaybeUninit;
+use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt as _;
@@ -21,19 +20,16 @@ use eventstream_config::{Config, TokenHash};
 use eventstream_core::runtime::descriptors;
 use eventstream_ingest::framing::stream::SavedLines;
 use rustix::fs::{MemfdFlags, memfd_create};
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-};
+use rustix::net::RecvFlags;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-const LOG_TARGET: &str = "eventstream::engine::handover";
+use super::LOG_TARGET;
+use super::ancillary::{DESCRIPTORS_MAX, receive_with, send_with};
 
 /// The version of the format, which is the only byte of each message.
 pub const VERSION: u8 = 1;
 /// The name of the memory files.
 const FILE_NAME: &str = "eventstream-connections-v1";
-/// The kernel's limit on the descriptors in one message (`SCM_MAX_FD`).
-const MESSAGE_DESCRIPTORS_MAX: usize = 253;
 /// Estimated number of descriptors that a run opens before it takes the connections, apart from its listening sockets.
 const OTHER_DESCRIPTORS: usize = 64;
 
@@ -133,22 +129,19 @@ impl ConnectionQueue {
     /// Returns the queue, and the descriptor from which the next run [receives](receive) the connections.
     pub fn new() -> io::Result<(Self, OwnedFd)> {
         let (sender, receiver) = UnixStream::pair()?;
+        sender.set_nonblocking(true)?;
         Ok((Self(sender), receiver.into()))
     }
 
     /// Moves connections to the queue. After an error, `connections` has those that were not moved.
     pub fn send(&self, connections: &mut Vec<PassedConnection>) -> io::Result<()> {
         while !connections.is_empty() {
-            let batch = &connections[..connections.len().min(MESSAGE_DESCRIPTORS_MAX - 1)];
+            let batch = &connections[..connections.len().min(DESCRIPTORS_MAX - 1)];
             let mut file = File::from(memfd_create(FILE_NAME, MemfdFlags::CLOEXEC)?);
             file.write_all(&serde_json::to_vec(&batch.iter().map(|passed| &passed.state).collect::<Vec<_>>())?)?;
             let mut attached = vec![file.as_fd()];
             attached.extend(batch.iter().map(|passed| passed.socket.as_fd()));
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MESSAGE_DESCRIPTORS_MAX))];
-            let mut control = SendAncillaryBuffer::new(&mut space);
-            control.push(SendAncillaryMessage::ScmRights(&attached));
-            let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
-            rustix::net::sendmsg(&self.0, &[IoSlice::new(&[VERSION])], &mut control, flags)?;
+            send_with(self.0.as_fd(), &[VERSION], &attached)?;
             let count = batch.len();
             connections.drain(..count);
         }
@@ -159,15 +152,9 @@ impl ConnectionQueue {
 /// Empties a queue. The kernel closes the connections that exceed the open file limit.
 pub fn receive(queue: &OwnedFd) -> Vec<PassedConnection> {
     let mut connections = Vec::new();
-    loop {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MESSAGE_DESCRIPTORS_MAX))];
-        let (mut version, mut control) = ([0], RecvAncillaryBuffer::new(&mut space));
-        let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
-        let received = rustix::net::recvmsg(queue, &mut [IoSliceMut::new(&mut version)], &mut control, flags);
-        if !received.is_ok_and(|received| received.bytes > 0) {
-            return connections;
-        }
-        let Some(RecvAncillaryMessage::ScmRights(mut attached)) = control.drain().next() else { continue };
+    let mut version = [0];
+    while let Ok((1, attached)) = receive_with(queue.as_fd(), &mut version, RecvFlags::DONTWAIT) {
+        let mut attached = attached.into_iter();
         match attached.next().map_or(Ok(Vec::new()), |file| read_states(version[0], &file.into())) {
             Ok(states) => {
                 connections.extend(attached.zip(states).map(|(socket, state)| PassedConnection { socket, state }));
@@ -180,6 +167,7 @@ pub fn receive(queue: &OwnedFd) -> Vec<PassedConnection> {
             }
         }
     }
+    connections
 }
 
 fn read_states(version: u8, file: &File) -> io::Result<Vec<ConnectionState>> {

@@ -12,9 +12,7 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::store::Store;
-use super::{Bundle, Name, NewSocketHook, Role};
-
-const LOG_TARGET: &str = "eventstream::engine::handover";
+use super::{Bundle, LOG_TARGET, Name, NewSocketHook, Role};
 
 /// The listen backlog, which holds connections between duty cycles and during a restart. The kernel caps it at
 /// `net.core.somaxconn` (4096 by default).

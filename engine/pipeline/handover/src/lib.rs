@@ -38,6 +38,7 @@
 //! - **Invariant**: at most one process reads a socket at a time, and each kernel drop is counted by exactly one run.
 #![forbid(unsafe_code)]
 
+mod ancillary;
 mod channel;
 pub mod connections;
 mod descriptors;
@@ -52,6 +53,8 @@ use std::sync::Arc;
 pub use connections::WantedConnections;
 pub use descriptors::{BACKLOG, Descriptors, Leftovers, is_absent};
 pub use name::{Name, Role};
+
+const LOG_TARGET: &str = "eventstream::engine::handover";
 
 /// Descriptors with their names, as they pass between runs.
 pub type Bundle = Vec<(String, Arc<OwnedFd>)>;

@@ -9,10 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, io};
 
-use super::channel::send_with;
-use super::{Bundle, NewSocketHook};
-
-const LOG_TARGET: &str = "eventstream::engine::handover";
+use super::ancillary::send_with;
+use super::{Bundle, LOG_TARGET, NewSocketHook};
 
 /// How long to wait if systemd's queue of notifications is full.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,9 +71,7 @@ impl Store {
     pub fn new_socket_hook(&self) -> Option<NewSocketHook> {
         let socket = self.socket.try_clone().ok()?;
         // A failure is reported when the socket is stored again.
-        Some(Box::new(move |name, descriptor| {
-            drop(send_with(socket.as_fd(), storing(name).as_bytes(), Some(descriptor)))
-        }))
+        Some(Box::new(move |name, descriptor| drop(send_with(socket.as_fd(), storing(name).as_bytes(), &[descriptor]))))
     }
 
     /// Makes the store hold exactly these descriptors.
@@ -107,7 +103,7 @@ impl Store {
     }
 
     fn send(&mut self, name: &str, message: &str, descriptor: Option<BorrowedFd<'_>>) {
-        if let Err(error) = send_with(self.socket.as_fd(), message.as_bytes(), descriptor) {
+        if let Err(error) = send_with(self.socket.as_fd(), message.as_bytes(), descriptor.as_slice()) {
             // Do not wait again for each of the other descriptors.
             let _ = self.socket.set_nonblocking(true);
             self.names.remove(name);

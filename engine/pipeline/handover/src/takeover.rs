@@ -16,9 +16,7 @@ use serde::{Deserialize, Serialize};
 
 pub use super::channel::Offer;
 use super::channel::{Channel, Message, send};
-use super::{Bundle, NewSocketHook, WantedConnections, connections};
-
-const LOG_TARGET: &str = "eventstream::engine::handover";
+use super::{Bundle, LOG_TARGET, NewSocketHook, WantedConnections, connections};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a message after which a successor counts as hung.

@@ -199,7 +199,7 @@ impl<'a> Process<'a> {
         let mut prepared = if let Some(predecessor) = &mut self.predecessor {
             // Until the handover, a signal terminates this process and leaves the predecessor running.
             let offer = predecessor.offer().clone();
-            let mut prepared = builder.prepare(offer.names()).map_err(text)?;
+            let mut prepared = builder.prepare(&offer.names).map_err(text)?;
             prepared.prepare_takeover(&offer).map_err(text)?;
             descriptors = predecessor.take_descriptors()?;
             self.signals = Some(install_signals(runtime)?);
