@@ -37,47 +37,27 @@ pub enum TakeoverRequest {
 }
 
 /// The process at the other end of a connection.
-struct Peer {
-    /// `None` if the process is in another PID namespace.
-    process: Option<OwnedFd>,
-}
+pub struct PeerProcess(OwnedFd);
 
-impl Peer {
-    fn of(stream: &UnixStream) -> Self {
+impl PeerProcess {
+    /// Returns `None` if the process is in another PID namespace.
+    fn of(stream: &UnixStream) -> Option<Self> {
         let pid = eventstream_nic::peer_pid(stream.as_fd()).and_then(Pid::from_raw);
-        let other = pid.filter(|pid| *pid != rustix::process::getpid());
-        Self { process: other.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) }
+        let other = pid.filter(|pid| *pid != rustix::process::getpid())?;
+        pidfd_open(other, PidfdFlags::empty()).ok().map(Self)
     }
 
-    fn signal(&self, signal: Signal) -> io::Result<()> {
-        let process = self.process.as_ref().ok_or_else(|| io::Error::other("it is in another PID namespace"))?;
-        Ok(pidfd_send_signal(process, signal)?)
-    }
-
-    /// Waits for the process to exit, if it is visible.
-    fn wait(&self) {
-        let Some(process) = &self.process else { return };
-        let timeout = Timespec { tv_sec: EXIT_TIMEOUT.as_secs() as i64, tv_nsec: 0 };
-        // If it is still running, the start that follows reports which port or directory it holds.
-        let _ = rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&timeout)));
-    }
-}
-
-/// A successor's process, which can be watched after the takeover.
-pub struct SuccessorProcess(OwnedFd);
-
-impl SuccessorProcess {
-    /// Returns whether the process has not exited yet.
-    pub fn is_running(&self) -> bool {
-        let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
-        rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&self.0, PollFlags::IN)], Some(&at_once))) == Ok(0)
+    /// Waits up to `timeout` for the process to exit, and returns whether it is still running.
+    pub fn is_running_after(&self, timeout: Duration) -> bool {
+        let timeout = Timespec::try_from(timeout).ok();
+        rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&self.0, PollFlags::IN)], timeout.as_ref())) == Ok(0)
     }
 }
 
 /// The predecessor's end of a takeover.
 pub struct Successor {
     channel: Channel,
-    peer: Peer,
+    peer: Option<PeerProcess>,
     /// Copies of the sockets that the successor has bound.
     new_sockets: Bundle,
     wanted: WantedConnections,
@@ -102,7 +82,7 @@ impl Successor {
     /// Sends the offer, and waits until the successor is ready. The caller then commits, or refuses.
     pub fn negotiate(stream: UnixStream, offer: Offer) -> Result<Self, String> {
         let mut successor = Self {
-            peer: Peer::of(&stream),
+            peer: PeerProcess::of(&stream),
             channel: Channel::new(stream),
             new_sockets: Bundle::new(),
             wanted: WantedConnections::default(),
@@ -121,8 +101,13 @@ impl Successor {
     }
 
     /// Returns the successor's process, unless it is in another PID namespace.
-    pub fn process(&self) -> Option<SuccessorProcess> {
-        self.peer.process.as_ref()?.try_clone().ok().map(SuccessorProcess)
+    pub fn process(&self) -> Option<PeerProcess> {
+        self.peer.as_ref()?.0.try_clone().ok().map(PeerProcess)
+    }
+
+    fn kill(&self) -> io::Result<()> {
+        let process = self.peer.as_ref().ok_or_else(|| io::Error::other("it is in another PID namespace"))?;
+        Ok(pidfd_send_signal(&process.0, Signal::KILL)?)
     }
 
     /// Returns the TCP connections that the successor can continue.
@@ -155,7 +140,7 @@ impl Successor {
         let has_exited = |error: &io::Error| matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset);
         if bundle.iter().try_for_each(send_one).is_err_and(|error| !has_exited(&error)) {
             // The successor must not start with only some descriptors. `release` reports the failure.
-            let _ = self.peer.signal(Signal::KILL);
+            let _ = self.kill();
             let _ = stream.shutdown(std::net::Shutdown::Write);
         }
     }
@@ -169,7 +154,7 @@ impl Successor {
             Ok(None) => return Release::Failed(describe_failure(Ok(None)), self.new_sockets),
             other => describe_failure(other),
         };
-        if let Err(error) = self.peer.signal(Signal::KILL) {
+        if let Err(error) = self.kill() {
             tracing::error!(
                 target: LOG_TARGET, %reason, %error,
                 "cannot kill the successor; no datagrams are read until it starts or exits"
@@ -217,7 +202,7 @@ fn describe_failure(received: io::Result<Option<Message>>) -> String {
 /// The successor's end of a takeover.
 pub struct Predecessor {
     channel: Channel,
-    peer: Peer,
+    peer: Option<PeerProcess>,
     offer: Offer,
     writer: Writer,
     /// The heartbeat thread. A message notifies it that step 4 has started, and closing the channel stops it.
@@ -286,7 +271,7 @@ impl Predecessor {
         stream.write_all(format!("{}\n", serde_json::to_string(&TakeoverRequest::TakeOver)?).as_bytes())?;
         stream.set_read_timeout(Some(OFFER_TIMEOUT))?;
         let writer = Writer(Arc::new(Mutex::new(stream.try_clone()?)));
-        let (peer, mut channel) = (Peer::of(&stream), Channel::new(stream));
+        let (peer, mut channel) = (PeerProcess::of(&stream), Channel::new(stream));
         let offer = match channel.receive() {
             Ok(Some(Message::Offer(offer))) => offer,
             Ok(Some(Message::Error(error))) => return Err(io::Error::other(error)),
@@ -353,7 +338,8 @@ impl Predecessor {
                 Some(other) => return Err(format!("the running engine sent the unexpected message {other:?}")),
                 None => {
                     tracing::warn!(target: LOG_TARGET, "the running engine exited during the takeover; starting anyway");
-                    self.peer.wait();
+                    // If it is still running, the start that follows reports which port or directory it holds.
+                    self.peer.iter().for_each(|peer| _ = peer.is_running_after(EXIT_TIMEOUT));
                     return Ok(bundle);
                 }
             }

@@ -13,7 +13,7 @@ use eventstream_core::memory::{FreedMemory, set_heap_thresholds};
 use eventstream_core::runtime::lock;
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_handover::store::Store;
-use eventstream_handover::takeover::{Predecessor, Release, SuccessorProcess};
+use eventstream_handover::takeover::{PeerProcess, Predecessor, Release};
 use eventstream_handover::{Bundle, Name, Role};
 use eventstream_metrics::Report;
 use eventstream_worker::SharedHandlers;
@@ -61,7 +61,7 @@ pub struct Process<'a> {
     /// Whether the run has stopped because `storage.directory` has come to name another directory.
     pub has_lost_directory: bool,
     has_successor: bool,
-    successor_process: Option<SuccessorProcess>,
+    successor_process: Option<PeerProcess>,
 }
 
 impl<'a> Process<'a> {
@@ -231,7 +231,7 @@ impl<'a> Process<'a> {
             // The successor may have another control socket, or may itself have been replaced.
             let successor = self.successor_process.take();
             new_runtime()?.block_on(self.unless_stopped(async {
-                while successor.as_ref().is_some_and(SuccessorProcess::is_running)
+                while successor.as_ref().is_some_and(|process| process.is_running_after(Duration::ZERO))
                     || socket_paths(config, eventstream_admin::existing_private_folder).any(is_served)
                 {
                     tokio::time::sleep(LINGER_INTERVAL).await;
