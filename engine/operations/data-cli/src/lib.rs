@@ -72,11 +72,15 @@ fn is_of_cluster(directory: &DataDirectory) -> bool {
     directory.path().join(eventstream_replication::NAME).is_dir()
 }
 
-/// Parses a topic filter argument, and warns if it contains `*`.
-pub fn parse_filter(text: &str) -> Result<TopicFilter, String> {
+fn warn_of_filter(text: &str) {
     if let Some(warning) = filter_warning(text) {
         eprintln!("eventstream: warning: {warning}");
     }
+}
+
+/// Parses a topic filter argument, and warns if it contains `*`.
+pub fn parse_filter(text: &str) -> Result<TopicFilter, String> {
+    warn_of_filter(text);
     TopicFilter::parse(text).map_err(|why| why.to_string())
 }
 

@@ -20,13 +20,11 @@ use eventstream_json::{EventLine, delivery_json, parse_class};
 use eventstream_record::{FilterError, PayloadFilter};
 use eventstream_search::time::parse as parse_time;
 use eventstream_text::escape::escaped;
-use eventstream_text::topic::filter_warning;
 use serde_json::Value;
 
-use crate::client::endpoint::TokenOptions;
-use crate::client::tls::TlsOptions;
+use crate::client::endpoint::EndpointOptions;
 use crate::client::waiting::{WaitMonitor, parse_seconds};
-use crate::client::{ADDRESS, failed, is_broken_pipe};
+use crate::client::{ADDRESS, StopReason, failed};
 use crate::{OUTPUT_BYTES, write_json};
 
 /// Subscribes to topics and prints their events. Reconnects when the engine restarts.
@@ -86,9 +84,7 @@ pub struct TailOptions {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    tls: TlsOptions,
-    #[command(flatten)]
-    token: TokenOptions,
+    endpoint: EndpointOptions,
 }
 
 fn parse_where(text: &str) -> Result<String, FilterError> {
@@ -148,9 +144,7 @@ fn next_batch(subscriber: &mut Subscriber) -> Vec<Result<Delivery, Error>> {
 
 impl TailOptions {
     pub fn run(&self) -> Result<ExitCode, String> {
-        for warning in self.filters.iter().filter_map(|filter| filter_warning(filter)) {
-            eprintln!("eventstream: warning: {warning}");
-        }
+        self.filters.iter().for_each(|filter| crate::warn_of_filter(filter));
         // clap waives `requires` if the required option conflicts with a given one.
         if self.take_over && self.durable.is_none() {
             eprintln!("eventstream: warning: --take-over has no effect without --durable");
@@ -163,8 +157,8 @@ impl TailOptions {
         let (send, received) = mpsc::sync_channel::<Received>(0);
         let mut handles = Vec::new();
         let deadline = self.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        let engine = self.token.endpoint(address, &self.tls);
-        let waiting = WaitMonitor::watched(address, "accept the subscription", self.timeout, self.tls.tls());
+        let engine = self.endpoint.at(address);
+        let waiting = WaitMonitor::watched(address, "accept the subscription", self.timeout, self.endpoint.tls.tls());
         for (index, filter) in self.filters.iter().enumerate() {
             let subscribed = waiting.during(|| Subscriber::connect(&engine, self.subscription(filter), None));
             let mut subscriber = subscribed.map_err(|error| failed(address, &error))?;
@@ -205,10 +199,7 @@ impl TailOptions {
     fn subscription(&self, filter: &str) -> Subscription {
         let subscription = Subscription::new(filter).start(self.start.clone()).classes(&self.classes);
         let subscription = self.payload_filter.iter().fold(subscription, |all, text| all.where_(text));
-        let subscription = match &self.stream {
-            Some(stream) => subscription.stream(stream),
-            None => subscription,
-        };
+        let subscription = self.stream.iter().fold(subscription, |all, stream| all.stream(stream));
         match (&self.durable, &self.group) {
             (Some(name), _) => {
                 let durable = subscription.durable(name).max_in_flight(IN_FLIGHT_MAX);
@@ -317,28 +308,6 @@ impl TailOptions {
         out.flush()?;
         eprintln!("eventstream: {text}");
         Ok(())
-    }
-}
-
-/// The reason why printing stopped.
-enum StopReason {
-    /// The reader of standard output, such as `head`, has exited. This is not an error.
-    BrokenPipe,
-    Error(String),
-}
-
-impl StopReason {
-    fn into_result(self) -> Result<ExitCode, String> {
-        match self {
-            Self::BrokenPipe => Ok(ExitCode::SUCCESS),
-            Self::Error(error) => Err(error),
-        }
-    }
-}
-
-impl From<io::Error> for StopReason {
-    fn from(error: io::Error) -> Self {
-        if is_broken_pipe(&error) { Self::BrokenPipe } else { Self::Error(format!("standard output: {error}")) }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Command-line options for authenticating to an engine over TCP with a token.
+//! Command-line options for connecting to an engine over TCP, with TLS and a token.
 
 use std::path::PathBuf;
 
@@ -11,7 +11,9 @@ use super::tls::TlsOptions;
 const TOKEN_VARIABLE: &str = "EVENTSTREAM_TOKEN";
 
 #[derive(Args)]
-pub(crate) struct TokenOptions {
+pub(crate) struct EndpointOptions {
+    #[command(flatten)]
+    pub tls: TlsOptions,
     /// Token to authenticate with, if the engine requires one. Other users on this host can see command-line arguments,
     /// so prefer --token-file or the EVENTSTREAM_TOKEN environment variable.
     #[arg(long, value_name = "TOKEN", help_heading = "Identity")]
@@ -21,10 +23,10 @@ pub(crate) struct TokenOptions {
     token_file: Option<PathBuf>,
 }
 
-impl TokenOptions {
+impl EndpointOptions {
     /// Returns the endpoint for `address`, with the token and TLS settings applied.
-    pub fn endpoint(&self, address: &str, tls: &TlsOptions) -> Endpoint {
-        let endpoint = tls.tls().into_iter().fold(Endpoint::new(address), Endpoint::tls);
+    pub fn at(&self, address: &str) -> Endpoint {
+        let endpoint = self.tls.tls().into_iter().fold(Endpoint::new(address), Endpoint::tls);
         if let Some(path) = &self.token_file {
             return endpoint.token_file(path);
         }

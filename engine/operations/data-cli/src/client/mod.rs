@@ -6,6 +6,7 @@ pub mod waiting;
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
+use std::process::ExitCode;
 
 /// The default engine address.
 pub const ADDRESS: &str = "127.0.0.1:8081";
@@ -15,8 +16,27 @@ pub fn failed(address: &str, error: &dyn Display) -> String {
     format!("{address}: {error}")
 }
 
-/// Returns whether the process reading standard output, such as `head`, has exited. The command then exits
-/// successfully.
-pub(crate) fn is_broken_pipe(error: &io::Error) -> bool {
-    error.kind() == ErrorKind::BrokenPipe
+/// The reason why a command has stopped printing.
+pub enum StopReason {
+    /// The reader of standard output, such as `head`, has exited. This is not an error.
+    BrokenPipe,
+    Error(String),
+}
+
+impl StopReason {
+    pub fn into_result(self) -> Result<ExitCode, String> {
+        match self {
+            Self::BrokenPipe => Ok(ExitCode::SUCCESS),
+            Self::Error(error) => Err(error),
+        }
+    }
+}
+
+impl From<io::Error> for StopReason {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            ErrorKind::BrokenPipe => Self::BrokenPipe,
+            _ => Self::Error(format!("standard output: {error}")),
+        }
+    }
 }

@@ -30,10 +30,8 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "expected a number of seconds, such as 5 or 0.5, or a duration, such as 500ms or 2m".to_owned())
 }
 
-pub struct WaitMonitor(Arc<MonitorState>);
-
-struct MonitorState {
-    address: String,
+pub struct WaitMonitor {
+    pub address: String,
     what: &'static str,
     timeout: Option<Duration>,
     tls: Option<Tls>,
@@ -54,39 +52,33 @@ enum Reason {
 impl WaitMonitor {
     /// Starts a thread that monitors waits for the engine at `address`, and exits the process after `timeout`. `what`
     /// describes the expected action, for use in messages.
-    pub fn watched(address: &str, what: &'static str, timeout: Option<Duration>, tls: Option<Tls>) -> Self {
+    pub fn watched(address: &str, what: &'static str, timeout: Option<Duration>, tls: Option<Tls>) -> Arc<Self> {
         let (steps, has_deadline) = (AtomicU64::new(0), AtomicBool::new(timeout.is_some()));
-        let shared = Arc::new(MonitorState { address: address.to_owned(), what, timeout, tls, steps, has_deadline });
+        let shared = Arc::new(Self { address: address.to_owned(), what, timeout, tls, steps, has_deadline });
         let watched = shared.clone();
         std::thread::spawn(move || watched.watch());
-        Self(shared)
-    }
-
-    pub fn address(&self) -> &str {
-        &self.0.address
+        shared
     }
 
     pub fn during<T>(&self, wait: impl FnOnce() -> T) -> T {
-        self.0.steps.fetch_add(1, Ordering::Relaxed);
+        self.steps.fetch_add(1, Ordering::Relaxed);
         let result = wait();
-        self.0.steps.fetch_add(1, Ordering::Relaxed);
+        self.steps.fetch_add(1, Ordering::Relaxed);
         result
     }
 
     /// Sets whether the command is currently waiting. Use this instead of `during` when polling rather than blocking.
     pub fn set(&self, is_waiting: bool) {
-        if is_waiting != (self.0.steps.load(Ordering::Relaxed) % 2 == 1) {
-            self.0.steps.fetch_add(1, Ordering::Relaxed);
+        if is_waiting != (self.steps.load(Ordering::Relaxed) % 2 == 1) {
+            self.steps.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Disables the timeout. The caller must enforce it from now on.
     pub(crate) fn release_deadline(&self) {
-        self.0.has_deadline.store(false, Ordering::Relaxed);
+        self.has_deadline.store(false, Ordering::Relaxed);
     }
-}
 
-impl MonitorState {
     fn watch(&self) {
         let started = Instant::now();
         let deadline = self.timeout.and_then(|timeout| started.checked_add(timeout));
@@ -198,7 +190,7 @@ mod tests {
 
     fn reason(address: &str) -> Reason {
         let (steps, has_deadline) = (AtomicU64::new(0), AtomicBool::new(false));
-        MonitorState { address: address.to_owned(), what: "answer", timeout: None, tls: None, steps, has_deadline }
+        WaitMonitor { address: address.to_owned(), what: "answer", timeout: None, tls: None, steps, has_deadline }
             .probe()
     }
 

@@ -10,12 +10,10 @@ use clap::Args;
 use eventstream_client::{Search, SearchEnd, SearchItem, Searcher};
 use eventstream_search::{Limits, Plan, lower_priority};
 use eventstream_text::escape::escaped;
-use eventstream_text::topic::filter_warning;
 
 use self::printer::{Format, Printer};
-use crate::client::endpoint::TokenOptions;
-use crate::client::tls::TlsOptions;
-use crate::client::{ADDRESS, failed, is_broken_pipe};
+use crate::client::endpoint::EndpointOptions;
+use crate::client::{ADDRESS, StopReason, failed};
 
 /// The limits with `--directory`, where the search uses no memory of an engine.
 const DIRECTORY_LIMITS: Limits = Limits { memory_bytes: 1 << 30, max_results: u64::MAX };
@@ -108,28 +106,12 @@ pub struct SearchOptions {
     #[arg(long, value_delimiter = ',', conflicts_with_all = ["json", "payload"], help_heading = "Output")]
     fields: Vec<String>,
     #[command(flatten)]
-    tls: TlsOptions,
-    #[command(flatten)]
-    token: TokenOptions,
-}
-
-/// The reason why a search did not reach its end.
-enum Failure {
-    Output(io::Error),
-    Search(String),
-}
-
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Self {
-        Self::Output(error)
-    }
+    endpoint: EndpointOptions,
 }
 
 impl SearchOptions {
     pub fn run(&self) -> Result<ExitCode, String> {
-        if let Some(warning) = filter_warning(&self.filter) {
-            eprintln!("eventstream: warning: {warning}");
-        }
+        crate::warn_of_filter(&self.filter);
         crate::restrict_stdout();
         let mut printer = Printer::new(self.format(), self.fields.clone(), self.sort.clone(), self.every.is_some());
         let end = match &self.directory {
@@ -139,9 +121,7 @@ impl SearchOptions {
         let flushed = printer.finish();
         match end.and_then(|end| Ok(flushed.map(|()| end)?)) {
             Ok(end) => Ok(report(&end)),
-            Err(Failure::Output(error)) if is_broken_pipe(&error) => Ok(ExitCode::SUCCESS),
-            Err(Failure::Output(error)) => Err(format!("standard output: {error}")),
-            Err(Failure::Search(message)) => Err(escaped(message.as_bytes()).into_owned()),
+            Err(reason) => reason.into_result().map_err(|message| escaped(message.as_bytes()).into_owned()),
         }
     }
 
@@ -170,21 +150,21 @@ impl SearchOptions {
         search.distinct(&self.distinct)
     }
 
-    fn search_directory(&self, directory: &Path, printer: &mut Printer) -> Result<SearchEnd, Failure> {
-        let catalog = crate::search_catalog(directory).map_err(Failure::Search)?;
+    fn search_directory(&self, directory: &Path, printer: &mut Printer) -> Result<SearchEnd, StopReason> {
+        let catalog = crate::search_catalog(directory).map_err(StopReason::Error)?;
         let plan = Plan::for_catalog(&self.search(), DIRECTORY_LIMITS, &catalog)
-            .map_err(|error| Failure::Search(error.to_string()))?;
+            .map_err(|error| StopReason::Error(error.to_string()))?;
         lower_priority();
         printer.print(SearchItem::Start(plan.start()))?;
         Ok(plan.run(&catalog, &mut |item| printer.print(item))?)
     }
 
-    fn search_engine(&self, printer: &mut Printer) -> Result<SearchEnd, Failure> {
-        let searcher = Searcher::connect(&self.token.endpoint(&self.address, &self.tls), &self.search());
+    fn search_engine(&self, printer: &mut Printer) -> Result<SearchEnd, StopReason> {
+        let searcher = Searcher::connect(&self.endpoint.at(&self.address), &self.search());
         let incomplete = |error: &dyn std::fmt::Display| {
-            Failure::Search(format!("the result is incomplete: {}", failed(&self.address, error)))
+            StopReason::Error(format!("the result is incomplete: {}", failed(&self.address, error)))
         };
-        for item in searcher.map_err(|error| Failure::Search(failed(&self.address, &error)))? {
+        for item in searcher.map_err(|error| StopReason::Error(failed(&self.address, &error)))? {
             match item.map_err(|error| incomplete(&error))? {
                 SearchItem::End(end) => return Ok(end),
                 item => printer.print(item)?,

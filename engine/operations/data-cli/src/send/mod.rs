@@ -15,8 +15,7 @@ use eventstream_text::file::{Encoding, encoding};
 use sending::Sending;
 
 use crate::client::ADDRESS;
-use crate::client::endpoint::TokenOptions;
-use crate::client::tls::TlsOptions;
+use crate::client::endpoint::EndpointOptions;
 use crate::client::waiting::{WaitMonitor, parse_seconds};
 
 /// The engine's default UDP address.
@@ -65,9 +64,7 @@ pub struct SendOptions {
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     timeout: Option<Duration>,
     #[command(flatten)]
-    tls: TlsOptions,
-    #[command(flatten)]
-    token: TokenOptions,
+    endpoint: EndpointOptions,
 }
 
 impl SendOptions {
@@ -76,8 +73,10 @@ impl SendOptions {
         if self.udp && address.contains(',') {
             return Err(format!("--address {address}: --udp sends to one address; to fail over, send over TCP"));
         }
-        let mut sending =
-            Sending::new(self, WaitMonitor::watched(address, "acknowledge events", self.timeout, self.tls.tls()))?;
+        let mut sending = Sending::new(
+            self,
+            WaitMonitor::watched(address, "acknowledge events", self.timeout, self.endpoint.tls.tls()),
+        )?;
         let read = match (&self.topic, &self.payload) {
             (Some(topic), Some(payload)) => sending.send(&self.event(topic, payload.as_bytes()), None),
             (topic, _) => self.read(topic.as_deref(), &mut sending),

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::io::{self, BufWriter, StdoutLock, Write};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use eventstream_client::{Acknowledgement, Error, Options, Publisher, Receipt, UdpPublisher};
@@ -39,7 +40,7 @@ pub(super) struct Sending<'o> {
     transport: Transport,
     outstanding: VecDeque<Outstanding>,
     outstanding_bytes: usize,
-    waiting: WaitMonitor,
+    waiting: Arc<WaitMonitor>,
     /// The acknowledgements of --json. They are flushed before any wait.
     out: BufWriter<StdoutLock<'static>>,
     sent: u64,
@@ -61,12 +62,12 @@ struct AckLine<'a> {
 }
 
 impl<'o> Sending<'o> {
-    pub fn new(options: &'o SendOptions, waiting: WaitMonitor) -> Result<Self, String> {
-        let address = waiting.address();
+    pub fn new(options: &'o SendOptions, waiting: Arc<WaitMonitor>) -> Result<Self, String> {
+        let address = &waiting.address;
         let transport = if options.udp {
             Transport::Udp(UdpPublisher::new(address).map_err(|error| failed(address, &error))?)
         } else {
-            let engine = options.token.endpoint(address, &options.tls);
+            let engine = options.endpoint.at(address);
             let options = Options { max_outstanding: OUTSTANDING_MAX, ..Options::default() };
             let publisher = Publisher::connect(&engine, options).map_err(|error| failed(address, &error))?;
             Transport::Tcp(publisher.relaying())
@@ -153,16 +154,16 @@ impl<'o> Sending<'o> {
             Error::Usage(_) | Error::PublishRefused { .. } => self.refused(line, &error.to_string()),
             // The library's message refers to an option that this command does not have.
             Error::Unreachable(why) => Err(failed(
-                self.waiting.address(),
+                &self.waiting.address,
                 &format!("could not reach the engine: {why}. Check that it is running, and that --address is correct"),
             )),
-            _ => Err(failed(self.waiting.address(), error)),
+            _ => Err(failed(&self.waiting.address, error)),
         }
     }
 
     /// Handles an event that cannot be sent. Skips it with --skip-bad, and otherwise returns an error.
     pub fn refused(&mut self, line: Option<u64>, why: &str) -> Result<(), String> {
-        let message = line.map_or_else(|| failed(self.waiting.address(), &why), |line| self.at_line(line, why));
+        let message = line.map_or_else(|| failed(&self.waiting.address, &why), |line| self.at_line(line, why));
         if !self.options.skip_bad {
             return Err(message);
         }
@@ -175,7 +176,7 @@ impl<'o> Sending<'o> {
     pub fn end(mut self, read: Result<(), String>) -> Result<ExitCode, String> {
         let mut errors: Vec<String> = read.err().into_iter().collect();
         if let Transport::Udp(publisher) = &self.transport {
-            errors.extend(publisher.flush().err().map(|error| failed(self.waiting.address(), &error)));
+            errors.extend(publisher.flush().err().map(|error| failed(&self.waiting.address, &error)));
         }
         while let Some(Outstanding { line, receipt, .. }) = self.outstanding.pop_front() {
             // Do not wait for events published after the client gave up, because they would restart the connection
