@@ -3,10 +3,10 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use clap::{Subcommand, ValueEnum};
+use clap::Subcommand;
 use eventstream_admin::{Request, json_for_stdout};
 use eventstream_core::runtime::clock::unix_now;
-use eventstream_data_cli::TimeArgument;
+use eventstream_data_cli::{TimeArgument, one_of};
 use eventstream_search::time;
 use eventstream_subscribe::{Destination, Listed, NameKind};
 use serde_json::Value;
@@ -33,8 +33,8 @@ pub(crate) enum SubscriptionsCommand {
         #[arg(long, value_parser = parse_destination)]
         to: Destination,
         /// The kind to move, if a durable subscription and a consumer group have the same name.
-        #[arg(long)]
-        kind: Option<Kind>,
+        #[arg(long, value_parser = one_of([NameKind::Durable, NameKind::Group], NameKind::as_str))]
+        kind: Option<NameKind>,
         /// The running engine's configuration file. Required if it sets control.socket.
         #[arg(long)]
         config: Option<PathBuf>,
@@ -44,27 +44,12 @@ pub(crate) enum SubscriptionsCommand {
         /// Name of the subscription or group.
         name: String,
         /// The kind to delete, if a durable subscription and a consumer group have the same name.
-        #[arg(long)]
-        kind: Option<Kind>,
+        #[arg(long, value_parser = one_of([NameKind::Durable, NameKind::Group], NameKind::as_str))]
+        kind: Option<NameKind>,
         /// The running engine's configuration file. Required if it sets control.socket.
         #[arg(long)]
         config: Option<PathBuf>,
     },
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Kind {
-    Durable,
-    Group,
-}
-
-impl From<Kind> for NameKind {
-    fn from(kind: Kind) -> Self {
-        match kind {
-            Kind::Durable => Self::Durable,
-            Kind::Group => Self::Group,
-        }
-    }
 }
 
 impl SubscriptionsCommand {
@@ -86,7 +71,7 @@ impl SubscriptionsCommand {
                 }
             }
             Self::Move { name, to, kind, config } => {
-                let request = Request::SubscriptionMove { name: name.clone(), kind: kind.map(NameKind::from), to: *to };
+                let request = Request::SubscriptionMove { name: name.clone(), kind: *kind, to: *to };
                 let moved = ask(&request, config.as_deref())?;
                 let place = match to {
                     Destination::Earliest => "the beginning".to_owned(),
@@ -97,8 +82,7 @@ impl SubscriptionsCommand {
                 Ok(())
             }
             Self::Delete { name, kind, config } => {
-                let kind = kind.map(NameKind::from);
-                let deleted = ask(&Request::SubscriptionDelete { name: name.clone(), kind }, config.as_deref())?;
+                let deleted = ask(&Request::SubscriptionDelete { name: name.clone(), kind: *kind }, config.as_deref())?;
                 println!("{} {name} deleted", deleted.as_str().unwrap_or_default());
                 Ok(())
             }

@@ -22,6 +22,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 pub use backup::back_up;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 pub use decode::DecodeOptions;
 pub use dlq::DlqCommand;
 use eventstream_storage::backup::known_differences;
@@ -82,6 +83,15 @@ fn warn_of_filter(text: &str) {
 pub fn parse_filter(text: &str) -> Result<TopicFilter, String> {
     warn_of_filter(text);
     TopicFilter::parse(text).map_err(|why| why.to_string())
+}
+
+/// Returns a parser for an argument that is the `name` of one of the `values`.
+pub fn one_of<T: Copy + Send + Sync + 'static, const N: usize>(
+    values: [T; N],
+    name: fn(T) -> &'static str,
+) -> impl TypedValueParser<Value = T> {
+    let find = move |text: String| values.into_iter().find(|value| name(*value) == text).ok_or("unknown value");
+    PossibleValuesParser::new(values.map(name)).try_map(find)
 }
 
 /// Removes other users' access to the file that receives standard output, if any. Call this before printing events.

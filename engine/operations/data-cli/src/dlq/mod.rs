@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
-use clap::{Subcommand, ValueEnum};
+use clap::Subcommand;
 use eventstream_admin::record_line::{NamedReason, Row, letter_as_text, parse_reason, whole};
 use eventstream_config::FRAME_BYTES_MAX;
 use eventstream_core::letter_options::LetterOptions;
 use eventstream_core::log_options::Fsync;
 use eventstream_core::runtime::clock::{kernel_now, unix_now};
 use eventstream_search::time;
+use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::disk;
 use eventstream_storage::format::{LetterQueue, reason_of_letter};
 use eventstream_storage::letters::{HeldLetters, LetterFilter, Letters};
@@ -20,8 +21,9 @@ use eventstream_storage::log::{Position, Refused};
 use eventstream_storage::topics::TopicFilter;
 use serde_json::Value;
 
+use self::running::{Ask, RunningEngine};
 use crate::progress::Progress;
-use crate::{TimeArgument, Verdict, locked, parse_filter, printed, write_json};
+use crate::{TimeArgument, Verdict, locked, one_of, parse_filter, printed, write_json};
 
 #[derive(Subcommand)]
 pub enum DlqCommand {
@@ -54,7 +56,8 @@ pub enum DlqCommand {
         #[arg(long)]
         text: bool,
         /// The queue that contains the dead letter.
-        queue: Queue,
+        #[arg(value_parser = one_of(LetterQueue::ALL, LetterQueue::as_str))]
+        queue: LetterQueue,
         /// The dead letter's offset, as printed by `list`.
         offset: u64,
     },
@@ -91,29 +94,14 @@ pub enum DlqCommand {
     },
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Queue {
-    Failed,
-    Shed,
-}
-
-impl From<Queue> for LetterQueue {
-    fn from(queue: Queue) -> Self {
-        match queue {
-            Queue::Failed => Self::Failed,
-            Queue::Shed => Self::Shed,
-        }
-    }
-}
-
 #[derive(clap::Args)]
 pub struct OfEngine {
     /// The running engine's configuration file. Required if it sets control.socket.
     #[arg(long)]
-    pub(super) config: Option<PathBuf>,
+    config: Option<PathBuf>,
     /// Use only this queue: events that failed, or events that were shed under overload.
-    #[arg(long)]
-    pub(super) queue: Option<Queue>,
+    #[arg(long, value_parser = one_of(LetterQueue::ALL, LetterQueue::as_str))]
+    queue: Option<LetterQueue>,
 }
 
 #[derive(clap::Args)]
@@ -122,12 +110,8 @@ pub struct Of {
     /// in use.
     #[arg(long, conflicts_with = "config")]
     directory: Option<PathBuf>,
-    /// The running engine's configuration file. Required if it sets control.socket.
-    #[arg(long)]
-    config: Option<PathBuf>,
-    /// Use only this queue: events that failed, or events that were shed under overload.
-    #[arg(long)]
-    queue: Option<Queue>,
+    #[command(flatten)]
+    engine: OfEngine,
 }
 
 /// Filters for dead letters. A dead letter must match all of the given conditions.
@@ -135,17 +119,17 @@ pub struct Of {
 pub struct Which {
     /// Select dead letters with this reason, such as rejected, shed_dropping or consumer:GROUP.
     #[arg(long, value_parser = parse_reason)]
-    pub(super) reason: Option<NamedReason>,
+    reason: Option<NamedReason>,
     /// Select topics that match this filter, such as orders/+/new or orders/#.
     #[arg(long, value_parser = parse_filter)]
-    pub(super) topic: Option<TopicFilter>,
+    topic: Option<TopicFilter>,
     /// Select events dead-lettered at or after this time: 1h (ago), 2026-11-24, 2026-11-24T10:30:00+01:00, or @
     /// followed by seconds or nanoseconds since 1970.
     #[arg(long, value_parser = TimeArgument::parse)]
-    pub(super) since: Option<TimeArgument>,
+    since: Option<TimeArgument>,
     /// Select events dead-lettered before this time.
     #[arg(long, value_parser = TimeArgument::parse)]
-    pub(super) until: Option<TimeArgument>,
+    until: Option<TimeArgument>,
 }
 
 impl Which {
@@ -172,55 +156,45 @@ impl Which {
 
 impl DlqCommand {
     /// Runs the command, using `ask` to send requests to the engine.
-    pub fn run(&self, ask: running::Ask) -> Result<Verdict, String> {
-        if let Self::Purge { which, .. } | Self::Replay { which, .. } = self {
-            which.check_unambiguous()?;
-        }
-        if let Self::List { .. } | Self::Show { .. } = self {
-            crate::restrict_stdout();
-        }
-        let verdict = self.run_on_node(ask)?;
-        let engine = match self {
-            Self::List { of, .. } | Self::Purge { of, .. } | Self::Stats { of, .. } => of.engine().map(|it| it.config),
-            Self::Replay { of, .. } => Some(of.config.clone()),
-            Self::Show { .. } => None,
-        };
-        engine.iter().for_each(|config| running::name_other_nodes(config.as_deref(), ask));
-        Ok(verdict)
-    }
-
-    fn run_on_node(&self, ask: running::Ask) -> Result<Verdict, String> {
+    pub fn run(&self, ask: Ask) -> Result<Verdict, String> {
         match self {
             Self::List { of, which, json, text, limit } => {
+                crate::restrict_stdout();
                 let form = Form::of(*json, *text);
-                match of.engine() {
-                    Some(engine) => running::list(&engine, which, form, *limit, ask),
-                    None => list(of, which, form, limit.unwrap_or(usize::MAX)),
+                match &of.directory {
+                    Some(directory) => list(directory, of.engine.queue, which, form, limit.unwrap_or(usize::MAX)),
+                    None => RunningEngine::new(&of.engine, which, ask).list(form, *limit),
                 }
             }
             Self::Show { directory, config, text, queue, offset } => {
+                crate::restrict_stdout();
                 let form = Form::of(true, *text);
-                let of = Of { directory: directory.clone(), config: config.clone(), queue: Some(*queue) };
-                match of.engine() {
-                    Some(engine) => running::show(engine.config.as_deref(), ((*queue).into(), *offset), form, ask),
-                    None => show(&of, *offset, form),
-                }
+                let is_found = match directory {
+                    Some(directory) => show(directory, *queue, *offset, form)?,
+                    None => running::show(config.as_deref(), *queue, *offset, form, ask)?,
+                };
+                let missing = || format!("no dead letter with offset {offset} in the specified queue");
+                is_found.then_some(Verdict::Whole).ok_or_else(missing)
             }
             Self::Purge { of, which, all } => {
+                which.check_unambiguous()?;
                 if which.is_everything() && !all {
                     return Err(
                         "specify which dead letters to purge: --reason, --topic, --since, --until, or --all".to_owned()
                     );
                 }
-                match of.engine() {
-                    Some(engine) => running::purge(&engine, which, ask),
-                    None => purge(of, which),
+                match &of.directory {
+                    Some(directory) => purge(directory, of.engine.queue, which),
+                    None => RunningEngine::new(&of.engine, which, ask).purge(),
                 }
             }
-            Self::Replay { of, which, rate } => running::replay(of, which, *rate, ask),
-            Self::Stats { of, which, json } => match of.engine() {
-                Some(engine) => running::stats(&engine, which, *json, ask),
-                None => stats(of, which, *json),
+            Self::Replay { of, which, rate } => {
+                which.check_unambiguous()?;
+                RunningEngine::new(of, which, ask).replay(*rate)
+            }
+            Self::Stats { of, which, json } => match &of.directory {
+                Some(directory) => stats(directory, of.engine.queue, which, *json),
+                None => RunningEngine::new(&of.engine, which, ask).stats(*json),
             },
         }
     }
@@ -250,25 +224,10 @@ impl Form {
     }
 }
 
-impl Of {
-    /// Returns the engine to query, or `None` if the command reads a data directory.
-    fn engine(&self) -> Option<OfEngine> {
-        self.directory.is_none().then(|| OfEngine { config: self.config.clone(), queue: self.queue })
-    }
-}
-
-/// Calls `visit` with each selected queue that exists, and its directory.
-fn each(of: &Of, command: &str, mut visit: impl FnMut(LetterQueue, &Path) -> Result<(), String>) -> Result<(), String> {
-    let directory = of.directory.as_deref().ok_or_else(|| format!("{command} needs --directory"))?;
-    let directory = locked(directory, command)?;
-    let wanted = of.queue.map(LetterQueue::from);
-    for queue in LetterQueue::ALL.into_iter().filter(|queue| wanted.is_none_or(|wanted| wanted == *queue)) {
-        let queue_dir = directory.letters(queue);
-        if queue_dir.is_dir() {
-            visit(queue, &queue_dir)?;
-        }
-    }
-    Ok(())
+/// Returns the `wanted` queue, or else both, each with its directory. Leaves out a queue that does not exist.
+fn queues(directory: &DataDirectory, wanted: Option<LetterQueue>) -> impl Iterator<Item = (LetterQueue, PathBuf)> {
+    let selected = LetterQueue::ALL.into_iter().filter(move |queue| wanted.is_none_or(|wanted| wanted == *queue));
+    selected.map(|queue| (queue, directory.letters(queue))).filter(|(_, queue_dir)| queue_dir.is_dir())
 }
 
 fn held(queue: LetterQueue, queue_dir: &Path) -> Result<HeldLetters, String> {
@@ -280,55 +239,46 @@ fn held(queue: LetterQueue, queue_dir: &Path) -> Result<HeldLetters, String> {
     Ok(letters)
 }
 
-fn list(of: &Of, which: &Which, form: Form, limit: usize) -> Result<Verdict, String> {
+fn list(path: &Path, wanted: Option<LetterQueue>, which: &Which, form: Form, limit: usize) -> Result<Verdict, String> {
     let mut out = BufWriter::new(std::io::stdout());
     let mut left = limit;
-    let filter = which.filter();
-    each(of, "dlq list", |queue, queue_dir| {
-        held(queue, queue_dir)?
-            .visit(&filter, |letter| {
-                if left == 0 {
-                    return Ok(false);
-                }
-                left -= 1;
-                if form == Form::Row {
-                    printed(writeln!(out, "{}", Row::of(queue, letter)))?;
-                } else {
-                    form.print(whole(queue, letter).map_err(|error| error.to_string())?, &mut out)?;
-                }
-                Ok(true)
-            })
-            .map(drop)
-    })?;
+    for (queue, queue_dir) in queues(&locked(path, "dlq list")?, wanted) {
+        held(queue, &queue_dir)?.visit(&which.filter(), |letter| {
+            if left == 0 {
+                return Ok(false);
+            }
+            left -= 1;
+            if form == Form::Row {
+                printed(writeln!(out, "{}", Row::of(queue, letter)))?;
+            } else {
+                form.print(whole(queue, letter).map_err(|error| error.to_string())?, &mut out)?;
+            }
+            Ok(true)
+        })?;
+    }
     printed(out.flush())?;
     Ok(Verdict::Whole)
 }
 
-fn show(of: &Of, offset: u64, form: Form) -> Result<Verdict, String> {
-    let mut found = false;
-    each(of, "dlq show", |queue, queue_dir| {
-        let held = held(queue, queue_dir)?;
-        let mut reader = held.reader_from(offset).map_err(|error| error.to_string())?;
-        let letter = reader.read().map_err(|error| error.to_string())?.filter(|letter| letter.offset == offset);
-        found = letter.is_some();
-        let letter = letter.map(|letter| whole(queue, &letter)).transpose().map_err(|error| error.to_string())?;
-        letter.map_or(Ok(()), |letter| form.print(letter, &mut std::io::stdout()))
-    })?;
-    if found { Ok(Verdict::Whole) } else { Err(not_held(offset)) }
+/// Prints a dead letter, and returns whether it exists.
+fn show(path: &Path, queue: LetterQueue, offset: u64, form: Form) -> Result<bool, String> {
+    let directory = locked(path, "dlq show")?;
+    let Some((_, queue_dir)) = queues(&directory, Some(queue)).next() else { return Ok(false) };
+    let held = held(queue, &queue_dir)?;
+    let mut reader = held.reader_from(offset).map_err(|error| error.to_string())?;
+    let next = reader.read().map_err(|error| error.to_string())?;
+    let Some(letter) = next.filter(|letter| letter.offset == offset) else { return Ok(false) };
+    form.print(whole(queue, &letter).map_err(|error| error.to_string())?, &mut std::io::stdout())?;
+    Ok(true)
 }
 
-pub(super) fn not_held(offset: u64) -> String {
-    format!("no dead letter with offset {offset} in the specified queue")
-}
-
-fn purge(of: &Of, which: &Which) -> Result<Verdict, String> {
-    let filter = which.filter();
+fn purge(path: &Path, wanted: Option<LetterQueue>, which: &Which) -> Result<Verdict, String> {
     let mut purged = 0u64;
     let progress = Progress::shown_unless(false, "dead letters purged");
-    each(of, "dlq purge", |queue, queue_dir| {
-        let mut letters = open(queue, queue_dir)?;
+    for (queue, queue_dir) in queues(&locked(path, "dlq purge")?, wanted) {
+        let mut letters = open(queue, &queue_dir)?;
         let mut positions = Vec::new();
-        letters.letters().visit(&filter, |letter| {
+        letters.letters().visit(&which.filter(), |letter| {
             positions.push(Position { epoch: letter.epoch, offset: letter.offset });
             Ok(true)
         })?;
@@ -338,14 +288,12 @@ fn purge(of: &Of, which: &Which) -> Result<Verdict, String> {
                 flush(&mut letters)?;
                 removed = letters.remove(position, false, unix_now());
             }
-            purged +=
-                u64::from(removed.map_err(|_| {
-                    "not enough space to record the purge; purge fewer dead letters at a time".to_owned()
-                })?);
+            let advice = "not enough space to record the purge; purge fewer dead letters at a time";
+            purged += u64::from(removed.or(Err(advice))?);
             progress.set(purged);
         }
-        letters.close(kernel_now()).map_err(|error| error.to_string())
-    })?;
+        letters.close(kernel_now()).map_err(|error| error.to_string())?;
+    }
     drop(progress);
     println!("{purged} letters purged");
     Ok(Verdict::Whole)
@@ -381,24 +329,21 @@ struct Held {
     newest_ns: u64,
 }
 
-fn stats(of: &Of, which: &Which, json: bool) -> Result<Verdict, String> {
-    let filter = which.filter();
+fn stats(path: &Path, wanted: Option<LetterQueue>, which: &Which, json: bool) -> Result<Verdict, String> {
     let mut all: BTreeMap<&str, BTreeMap<String, Held>> = BTreeMap::new();
-    each(of, "dlq stats", |queue, queue_dir| {
+    for (queue, queue_dir) in queues(&locked(path, "dlq stats")?, wanted) {
         let by_reason = all.entry(queue.as_str()).or_default();
-        held(queue, queue_dir)?
-            .visit(&filter, |letter| {
-                let held = by_reason.entry(reason_of_letter(letter).into_owned()).or_default();
-                if held.letters == 0 {
-                    held.oldest_ns = letter.time_ns;
-                }
-                held.letters += 1;
-                held.payload_bytes += letter.event().payload().len() as u64;
-                held.newest_ns = held.newest_ns.max(letter.time_ns);
-                Ok(true)
-            })
-            .map(drop)
-    })?;
+        held(queue, &queue_dir)?.visit(&which.filter(), |letter| {
+            let held = by_reason.entry(reason_of_letter(letter).into_owned()).or_default();
+            if held.letters == 0 {
+                held.oldest_ns = letter.time_ns;
+            }
+            held.letters += 1;
+            held.payload_bytes += letter.event().payload().len() as u64;
+            held.newest_ns = held.newest_ns.max(letter.time_ns);
+            Ok(true)
+        })?;
+    }
     let mut out = std::io::stdout().lock();
     if json {
         printed(writeln!(out, "{}", serde_json::to_string_pretty(&all).map_err(|error| error.to_string())?))?;

@@ -8,9 +8,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use eventstream_client::Priority;
-use eventstream_json::{NewEvent, parse_priority};
+use eventstream_json::NewEvent;
 use eventstream_text::file::{Encoding, encoding};
 use sending::Sending;
 
@@ -36,8 +35,7 @@ pub struct SendOptions {
     #[arg(long, value_name = "HOST:PORT")]
     address: Option<String>,
     /// Priority of the events. This determines their class, unless the engine's configuration assigns one to the topic.
-    #[arg(long, default_value = "medium")]
-    #[arg(value_parser = PossibleValuesParser::new(Priority::ALL.map(Priority::as_str)).try_map(|it| parse_priority(&it)))]
+    #[arg(long, default_value = "medium", value_parser = crate::one_of(Priority::ALL, Priority::as_str))]
     priority: Priority,
     /// Read events from this file instead of standard input.
     #[arg(long, value_name = "PATH", conflicts_with = "payload")]
