@@ -38,7 +38,7 @@ impl BackupOptions {
     fn engine_directory(&self) -> Result<PathBuf, String> {
         let configured = self.config.as_deref().and_then(|path| Config::load(path).ok());
         let configured = configured.map(|config| config.storage.directory);
-        let directory = match (ask(&Request::Status, self.config.as_deref()), &self.config) {
+        let directory = match (ask::<serde_json::Value>(&Request::Status, self.config.as_deref()), &self.config) {
             (Ok(report), _) => {
                 if report["cluster"]["role"].as_str().is_some_and(|role| role != "leader") {
                     eprintln!(

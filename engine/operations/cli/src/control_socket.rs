@@ -3,9 +3,11 @@
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use eventstream_admin::{ControlError, RawReply, Reply, Request};
+use eventstream_admin::{RawReply, Reply, Request};
 use eventstream_config::Config;
+use eventstream_metrics::Report;
 use rustix::net::sockopt::socket_peercred;
+use serde::de::DeserializeOwned;
 
 use crate::options::load_for_control;
 
@@ -20,54 +22,43 @@ pub fn socket_paths(config: &Config, private: fn(&Path) -> std::io::Result<PathB
     config.control.socket_paths(session.into_iter().chain(private.into_iter().flatten().flatten()))
 }
 
-pub fn ask(request: &Request, config: Option<&Path>) -> Result<serde_json::Value, String> {
-    fetch(request, config)
+/// Sends a request to the engine of a configuration file, and returns the value in its reply.
+pub fn ask<V: DeserializeOwned>(request: &Request, config: Option<&Path>) -> Result<V, String> {
+    call(request, config, &mut |_| Ok(())).map(|reply| reply.value)
 }
 
-pub(crate) fn ask_for_letters<V: serde::de::DeserializeOwned>(
+/// Like [`ask`], but returns the whole reply, and passes the dead letters that precede it to `each`.
+pub fn call<V: DeserializeOwned>(
     request: &Request,
     config: Option<&Path>,
     each: &mut dyn FnMut(serde_json::Value) -> Result<(), String>,
-) -> Result<V, String> {
-    let reply = find_and_call(request, config, each).and_then(RawReply::parse);
-    reply.map(|reply| reply.value).map_err(|error| error.message)
+) -> Result<Reply<V>, String> {
+    let paths = find_engine(&load_for_control(config)?)?;
+    eventstream_admin::call(paths, request, each).and_then(RawReply::parse).map_err(|error| error.message)
 }
 
-/// Like [`ask`], but also returns the reply's code.
-pub fn call(request: &Request, config: Option<&Path>) -> Result<Reply, ControlError> {
-    find_and_call(request, config, &mut |_| Ok(()))?.parse()
+/// Returns the report of the engine on the configuration's own control socket, if one is running.
+pub fn running_report(config: &Config) -> Option<Report> {
+    let paths = socket_paths(config, eventstream_admin::existing_private_folder);
+    Some(eventstream_admin::call(paths, &Request::Status, |_| Ok(())).ok()?.parse().ok()?.value)
 }
 
-/// Sends a request, and reads its reply without building a tree.
-pub fn fetch<V: serde::de::DeserializeOwned>(request: &Request, config: Option<&Path>) -> Result<V, String> {
-    ask_for_letters(request, config, &mut |_| Ok(()))
-}
-
-fn find_and_call(
-    request: &Request,
-    config: Option<&Path>,
-    each: &mut dyn FnMut(serde_json::Value) -> Result<(), String>,
-) -> Result<RawReply, ControlError> {
-    let config = load_for_control(config)?;
-    let own: Vec<PathBuf> = socket_paths(&config, eventstream_admin::existing_private_folder).collect();
+/// Returns the paths to try. Without an engine of its own, root gets that of another user.
+fn find_engine(config: &Config) -> Result<Vec<PathBuf>, String> {
+    let own: Vec<PathBuf> = socket_paths(config, eventstream_admin::existing_private_folder).collect();
     let may_be_a_service = config.control.socket.is_none() && rustix::process::geteuid().is_root();
-    if may_be_a_service && !own.iter().any(is_served) {
-        let others: Vec<PathBuf> = eventstream_admin::sockets_of_users().into_iter().filter(is_served).collect();
-        match &others[..] {
-            [] => {}
-            [one] => return eventstream_admin::call([one.clone()], request, each),
-            several => {
-                let paths: Vec<String> = several.iter().map(|path| path.display().to_string()).collect();
-                let paths = paths.join(", ");
-                return Err(format!(
-                    "several users are running an engine ({paths}); select an engine by passing its configuration \
-                     file with --config"
-                )
-                .into());
-            }
-        }
+    if !may_be_a_service || own.iter().any(is_served) {
+        return Ok(own);
     }
-    eventstream_admin::call(own, request, each)
+    let others: Vec<PathBuf> = eventstream_admin::sockets_of_users().into_iter().filter(is_served).collect();
+    if others.len() > 1 {
+        let paths = Vec::from_iter(others.iter().map(|path| path.display().to_string())).join(", ");
+        return Err(format!(
+            "several users are running an engine ({paths}); select an engine by passing its configuration file with \
+             --config"
+        ));
+    }
+    Ok(if others.is_empty() { own } else { others })
 }
 
 fn is_served(path: &PathBuf) -> bool {

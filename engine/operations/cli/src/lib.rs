@@ -28,14 +28,13 @@ mod topology;
 mod user;
 
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use backup::BackupOptions;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use cluster::ClusterOptions;
-pub use columns::columns;
-use control_socket::{ask, ask_for_letters, call};
+use control_socket::call;
 use doctor::DoctorOptions;
 use eventstream_admin::{ReplyCode, Request};
 use eventstream_config::LogFormat;
@@ -226,23 +225,24 @@ pub fn main(version: &'static str, is_quick: bool, program: Program) -> ExitCode
         Command::Senders(options) => options.run(),
         Command::Top(options) => top::run(&options),
         Command::State { action, config } => state::run(&action, config.as_deref()),
-        Command::Reload { config, strict } => {
-            call(&Request::Reload, config.as_deref()).map_err(|error| error.message).and_then(|reply| {
-                print(reply.value.as_str().unwrap_or_default())?;
-                Ok(ExitCode::from(u8::from(strict && reply.code == ReplyCode::NeedsRestart)))
-            })
-        }
+        Command::Reload { config, strict } => reload(config.as_deref(), strict),
         Command::Backup(options) => options.run().map(code),
         Command::Log { command } => command.run().map(code),
-        Command::Subscriptions { command } => command.run(ask).map(|()| ExitCode::SUCCESS),
-        Command::Cluster(options) => options.run(ask).map(|is_healthy| ExitCode::from(u8::from(!is_healthy))),
+        Command::Subscriptions { command } => command.run().map(|()| ExitCode::SUCCESS),
+        Command::Cluster(options) => options.run().map(|is_healthy| ExitCode::from(u8::from(!is_healthy))),
         Command::User { command } => command.run().map(|is_allowed| ExitCode::from(u8::from(!is_allowed))),
-        Command::Dlq { command } => command.run(ask_for_letters).map(code),
+        Command::Dlq { command } => command.run(call).map(code),
     };
     result.unwrap_or_else(|message| {
         logging::print_error(&message, LogFormat::Text);
         ExitCode::from(FAILED)
     })
+}
+
+fn reload(config: Option<&Path>, is_strict: bool) -> Result<ExitCode, String> {
+    let reply = call::<serde_json::Value>(&Request::Reload, config, &mut |_| Ok(()))?;
+    print(reply.value.as_str().unwrap_or_default())?;
+    Ok(ExitCode::from(u8::from(is_strict && reply.code == ReplyCode::NeedsRestart)))
 }
 
 fn code(verdict: Verdict) -> ExitCode {

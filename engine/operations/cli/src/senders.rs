@@ -8,7 +8,7 @@ use eventstream_admin::{Forget, Request, json_for_stdout};
 use eventstream_metrics::{SenderListing, SenderReport, SenderState, rate_text, seconds_text};
 
 use crate::columns::columns;
-use crate::control_socket::fetch;
+use crate::control_socket::ask;
 use crate::print;
 
 const HEADER: [&str; 11] = [
@@ -67,13 +67,13 @@ impl SendersOptions {
         }
         let mut which = Forget::default();
         (which.input, which.address, which.silent) = (self.input.clone(), address, self.silent);
-        let count: u64 = fetch(&Request::SendersForget(which), self.config.as_deref())?;
+        let count: u64 = ask(&Request::SendersForget(which), self.config.as_deref())?;
         let noun = if count == 1 { "sender" } else { "senders" };
         Ok(if self.json { format!("{{\"forgotten\":{count}}}") } else { format!("forgot {count} {noun}") })
     }
 
     fn list(&self) -> Result<String, String> {
-        let mut inputs: Vec<SenderListing> = fetch(&Request::Senders, self.config.as_deref())?;
+        let mut inputs: Vec<SenderListing> = ask(&Request::Senders, self.config.as_deref())?;
         if let Some(name) = &self.input {
             inputs.retain(|listing| listing.counts.input == *name);
             if inputs.is_empty() {
@@ -96,8 +96,7 @@ fn table(inputs: &[SenderListing]) -> String {
         inputs.iter().flat_map(|listing| listing.senders.iter().map(|one| (&listing.counts.input, one))).collect();
     senders.sort_by_key(|(_, sender)| sender.state != SenderState::Silent);
     let rows = senders.iter().map(|(input, sender)| row(input, sender));
-    let rows: Vec<_> = std::iter::once(HEADER.map(str::to_owned)).chain(rows).collect();
-    let mut text = if senders.is_empty() { "no senders\n".to_owned() } else { columns(&rows) };
+    let mut text = if senders.is_empty() { "no senders\n".to_owned() } else { columns(HEADER, rows) };
     for counts in inputs.iter().map(|listing| &listing.counts).filter(|counts| counts.unlisted_messages > 0) {
         text += &format!(
             "{}: {} messages came from senders that are not listed, because of senders.max_per_input\n",

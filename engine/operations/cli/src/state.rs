@@ -25,6 +25,6 @@ pub fn run(action: &StateAction, config: Option<&Path>) -> Result<ExitCode, Stri
         StateAction::Get => Request::State,
         StateAction::Set { state } => Request::SetState { state: state.clone() },
     };
-    print(ask(&request, config)?.as_str().unwrap_or_default())?;
+    print(ask::<String>(&request, config)?)?;
     Ok(ExitCode::SUCCESS)
 }

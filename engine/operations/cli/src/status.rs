@@ -11,7 +11,7 @@ use crate::control_socket::ask;
 use crate::print;
 
 pub fn run(json: bool, config: Option<&Path>) -> Result<ExitCode, String> {
-    let report = ask(&Request::Status, config)?;
+    let report: serde_json::Value = ask(&Request::Status, config)?;
     if json {
         print(json_for_stdout(report.to_string()))?;
     } else if std::io::stdout().is_terminal() {

@@ -1,7 +1,7 @@
 //! `eventstream subscriptions`: manages the durable subscriptions and consumer groups of a running engine.
 
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Subcommand;
 use eventstream_admin::{Request, json_for_stdout};
@@ -9,9 +9,11 @@ use eventstream_core::runtime::clock::unix_now;
 use eventstream_data_cli::{TimeArgument, one_of};
 use eventstream_search::time;
 use eventstream_subscribe::{Destination, Listed, NameKind};
+use eventstream_text::escape::escaped;
 use serde_json::Value;
 
-use super::columns::columns;
+use crate::columns::columns;
+use crate::control_socket::ask;
 
 #[derive(Subcommand)]
 pub(crate) enum SubscriptionsCommand {
@@ -53,12 +55,11 @@ pub(crate) enum SubscriptionsCommand {
 }
 
 impl SubscriptionsCommand {
-    /// Runs the command, using `ask` to send requests to the engine.
-    pub fn run(&self, ask: impl Fn(&Request, Option<&Path>) -> Result<Value, String>) -> Result<(), String> {
+    pub fn run(&self) -> Result<(), String> {
         match self {
             Self::List { json, config } => {
-                let response = ask(&Request::Subscriptions, config.as_deref())?;
-                if let Some(notice) = left_out(&ask(&Request::Status, config.as_deref())?["cluster"]) {
+                let response: Value = ask(&Request::Subscriptions, config.as_deref())?;
+                if let Some(notice) = left_out(&ask::<Value>(&Request::Status, config.as_deref())?["cluster"]) {
                     eprintln!("eventstream: {notice}");
                 }
                 let text = if *json { json_for_stdout(format!("{response:#}\n")) } else { table(response)? };
@@ -72,18 +73,18 @@ impl SubscriptionsCommand {
             }
             Self::Move { name, to, kind, config } => {
                 let request = Request::SubscriptionMove { name: name.clone(), kind: *kind, to: *to };
-                let moved = ask(&request, config.as_deref())?;
+                let kind: String = ask(&request, config.as_deref())?;
                 let place = match to {
                     Destination::Earliest => "the beginning".to_owned(),
                     Destination::End => "the end".to_owned(),
                     Destination::TimeNs(time_ns) => time::shown(*time_ns),
                 };
-                println!("{} {name} moved to {place}", moved.as_str().unwrap_or_default());
+                println!("{kind} {name} moved to {place}");
                 Ok(())
             }
             Self::Delete { name, kind, config } => {
-                let deleted = ask(&Request::SubscriptionDelete { name: name.clone(), kind: *kind }, config.as_deref())?;
-                println!("{} {name} deleted", deleted.as_str().unwrap_or_default());
+                let request = Request::SubscriptionDelete { name: name.clone(), kind: *kind };
+                println!("{} {name} deleted", ask::<String>(&request, config.as_deref())?);
                 Ok(())
             }
         }
@@ -122,8 +123,7 @@ fn table(response: Value) -> Result<String, String> {
     let all: Vec<Listed> =
         serde_json::from_value(response).map_err(|error| format!("cannot parse the engine's response: {error}"))?;
     let head = ["KIND", "NAME", "STREAM", "EPOCH", "OFFSET", "LAG", "MEMBERS", "IN FLIGHT", "OWNER", "FILTER"];
-    let mut rows = vec![head.map(str::to_owned)];
-    rows.extend(all.into_iter().map(|name| {
+    let rows = all.into_iter().map(|name| {
         [
             name.kind.as_str().to_owned(),
             name.name,
@@ -138,16 +138,12 @@ fn table(response: Value) -> Result<String, String> {
             name.in_flight.to_string(),
             name.owner.unwrap_or_else(|| "-".to_owned()),
             match name.payload_filter {
-                Some(text) => format!(
-                    "{} where {}",
-                    name.filter,
-                    eventstream_text::escape::escaped(text.replace('\n', " ").as_bytes())
-                ),
+                Some(text) => format!("{} where {}", name.filter, escaped(text.replace('\n', " ").as_bytes())),
                 None => name.filter,
             },
         ]
-    }));
-    Ok(columns(&rows))
+    });
+    Ok(columns(head, rows))
 }
 
 #[cfg(test)]

@@ -9,15 +9,15 @@ use eventstream_admin::{Request, json_for_stdout};
 use eventstream_decode::{ExporterInfo, TemplateField};
 use eventstream_metrics::ExporterReport;
 
-use crate::control_socket::fetch;
+use crate::control_socket::ask;
 use crate::print;
 
 pub fn run(json: bool, config: Option<&Path>) -> Result<ExitCode, String> {
     if json {
-        let response: Box<serde_json::value::RawValue> = fetch(&Request::Templates, config)?;
+        let response: Box<serde_json::value::RawValue> = ask(&Request::Templates, config)?;
         return print(json_for_stdout(Box::<str>::from(response).into())).map(|()| ExitCode::SUCCESS);
     }
-    let inputs: BTreeMap<String, Vec<ExporterInfo>> = fetch(&Request::Templates, config)?;
+    let inputs: BTreeMap<String, Vec<ExporterInfo>> = ask(&Request::Templates, config)?;
     if inputs.is_empty() {
         print("no flow exporter has sent data")?;
     }

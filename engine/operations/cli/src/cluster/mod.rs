@@ -3,18 +3,20 @@
 mod recover;
 mod verify;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use eventstream_admin::{ClusterRequest, Request};
 use eventstream_replication::{ClusterNodeReport, ClusterOverview};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use self::recover::recover;
 use self::verify::verify;
 use crate::columns::columns;
-use crate::print_text;
+use crate::control_socket::ask;
+use crate::{print, print_text};
 
 /// Interval between checks on whether a new node has caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -84,89 +86,82 @@ struct NewNode {
     address: String,
 }
 
-/// A function that sends a cluster request to the engine.
-type Ask<'a> = &'a dyn Fn(ClusterRequest) -> Result<Value, String>;
-
 impl ClusterOptions {
-    /// Runs the command, using `ask` to send requests to the engine. Returns false if the cluster is unhealthy, its
-    /// logs differ, or it was not recovered.
-    pub fn run(&self, ask: impl Fn(&Request, Option<&Path>) -> Result<Value, String>) -> Result<bool, String> {
-        let local_problem = || {
-            let status = ask(&Request::Status, self.config.as_deref()).ok()?;
-            Some(status["cluster"]["trouble"]["message"].as_str()?.to_owned())
-        };
-        let ask: Ask<'_> = &|request| ask(&Request::Cluster(request), self.config.as_deref());
+    /// Runs the command. Returns false if the cluster is unhealthy, its logs differ, or it was not recovered.
+    pub fn run(&self) -> Result<bool, String> {
         match &self.command {
             ClusterCommand::Status { json: true } => {
-                let response = ask(ClusterRequest::Overview)?;
-                print_text(&format!("{response:#}\n"))?;
-                Ok(true)
+                print(format_args!("{:#}", self.ask::<Value>(ClusterRequest::Overview)?))?;
             }
-            ClusterCommand::Status { json: false } => {
-                print_text(&table(&overview(ask(ClusterRequest::Overview)?)?))?;
-                Ok(true)
-            }
-            ClusterCommand::Health => match ask(ClusterRequest::Probe) {
-                Ok(seconds) => {
-                    let ms = seconds.as_f64().unwrap_or_default() * 1e3;
-                    print_text(&format!("healthy: a log entry was replicated to a majority of nodes in {ms:.1} ms\n"))?;
-                    local_problem().map_or(Ok(()), |problem| print_text(&format!("warning: {problem}\n")))?;
-                    Ok(true)
-                }
-                // Fetch the cause from the engine. If the engine is unreachable, the command fails instead.
-                Err(why) => {
-                    let overview = overview(ask(ClusterRequest::Overview)?)?;
-                    print_text(&format!("not healthy: {}\n", overview.trouble.unwrap_or(why)))?;
-                    Ok(false)
-                }
-            },
-            ClusterCommand::Verify => {
-                let (text, is_equal) = verify(&overview(ask(ClusterRequest::Overview)?)?, ask)?;
-                print_text(&text)?;
-                Ok(is_equal)
-            }
-            ClusterCommand::Add(new) => add(new, ask).map(|()| true),
-            ClusterCommand::Remove { node, force } => remove(*node, *force, ask).map(|()| true),
+            ClusterCommand::Status { json: false } => print_text(&table(&self.ask(ClusterRequest::Overview)?))?,
+            ClusterCommand::Health => return self.health(),
+            ClusterCommand::Verify => return verify(self),
+            ClusterCommand::Add(new) => self.add(new)?,
+            ClusterCommand::Remove { node, force } => self.remove(*node, *force)?,
             ClusterCommand::Replace { old, new } => {
-                add(new, ask)?;
-                remove(*old, false, ask).map(|()| true)
+                self.add(new)?;
+                self.remove(*old, false)?;
             }
             ClusterCommand::TransferLeader { node } => {
-                let leader = ask(ClusterRequest::TransferLead { node: *node })?;
-                print_text(&format!("node {leader} is now the leader\n"))?;
-                Ok(true)
+                let leader: Value = self.ask(ClusterRequest::TransferLead { node: *node })?;
+                print(format!("node {leader} is now the leader"))?;
             }
             ClusterCommand::Recover { accept_loss } => {
                 print_text(&recover(self.config.as_deref(), *accept_loss)?)?;
-                Ok(*accept_loss)
+                return Ok(*accept_loss);
+            }
+        }
+        Ok(true)
+    }
+
+    fn ask<V: DeserializeOwned>(&self, request: ClusterRequest) -> Result<V, String> {
+        ask(&Request::Cluster(request), self.config.as_deref())
+    }
+
+    fn health(&self) -> Result<bool, String> {
+        match self.ask::<Value>(ClusterRequest::Probe) {
+            Ok(seconds) => {
+                let ms = seconds.as_f64().unwrap_or_default() * 1e3;
+                print(format!("healthy: a log entry was replicated to a majority of nodes in {ms:.1} ms"))?;
+                let status: Value = ask(&Request::Status, self.config.as_deref()).unwrap_or_default();
+                if let Some(problem) = status["cluster"]["trouble"]["message"].as_str() {
+                    print(format!("warning: {problem}"))?;
+                }
+                Ok(true)
+            }
+            // Fetch the cause from the engine. If the engine is unreachable, the command fails instead.
+            Err(why) => {
+                let overview: ClusterOverview = self.ask(ClusterRequest::Overview)?;
+                print(format!("not healthy: {}", overview.trouble.unwrap_or(why)))?;
+                Ok(false)
             }
         }
     }
-}
 
-fn add(new: &NewNode, ask: Ask<'_>) -> Result<(), String> {
-    let node = new.node;
-    ask(ClusterRequest::Add { node, address: new.address.clone() })?;
-    print_text(&format!("node {node} is catching up\n"))?;
-    while ask(ClusterRequest::Promote { node })? != Value::Bool(true) {
-        std::thread::sleep(POLL_INTERVAL);
+    fn add(&self, NewNode { node, address }: &NewNode) -> Result<(), String> {
+        self.ask::<Value>(ClusterRequest::Add { node: *node, address: address.clone() })?;
+        print(format!("node {node} is catching up"))?;
+        while self.ask::<Value>(ClusterRequest::Promote { node: *node })? != Value::Bool(true) {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        print(format!("node {node} has caught up and is now a voter"))
     }
-    print_text(&format!("node {node} has caught up and is now a voter\n"))
-}
 
-fn remove(node: u64, force: bool, ask: Ask<'_>) -> Result<(), String> {
-    let before = overview(ask(ClusterRequest::Overview)?)?;
-    if !force {
-        check_majority_without(node, &before)?;
+    fn remove(&self, node: u64, force: bool) -> Result<(), String> {
+        let before: ClusterOverview = self.ask(ClusterRequest::Overview)?;
+        if !force {
+            check_majority_without(node, &before)?;
+        }
+        self.ask::<Value>(ClusterRequest::Remove { node })?;
+        let removed = before.nodes.iter().find(|it| it.member.node == node);
+        if let Some(notice) = removed.and_then(ClusterNodeReport::dead_letter_notice) {
+            eprintln!(
+                "eventstream: warning: {notice}, which no other node has and which it can no longer replay; keep its \
+                 data directory, or save them there with `eventstream dlq list --text`"
+            );
+        }
+        print(format!("node {node} was removed and can now be stopped"))
     }
-    ask(ClusterRequest::Remove { node })?;
-    if let Some(notice) = before.nodes.iter().find(|it| it.member.node == node).and_then(|it| it.dead_letter_notice()) {
-        eprintln!(
-            "eventstream: warning: {notice}, which no other node has and which it can no longer replay; keep its data \
-             directory, or save them there with `eventstream dlq list --text`"
-        );
-    }
-    print_text(&format!("node {node} was removed and can now be stopped\n"))
 }
 
 /// Fails if removing a voter would leave the reachable nodes without a majority. The cluster could then commit nothing,
@@ -189,10 +184,6 @@ fn check_majority_without(removed: u64, overview: &ClusterOverview) -> Result<()
     ))
 }
 
-fn overview(response: Value) -> Result<ClusterOverview, String> {
-    serde_json::from_value(response).map_err(|error| format!("cannot parse the engine's response: {error}"))
-}
-
 fn table(overview: &ClusterOverview) -> String {
     let head = [
         "NODE",
@@ -209,8 +200,8 @@ fn table(overview: &ClusterOverview) -> String {
         "WRITE P99",
         "PROBLEM",
     ];
-    let mut rows = vec![head.map(str::to_owned)];
-    rows.extend(overview.nodes.iter().map(|node| {
+    let longest = overview.nodes.iter().map(|node| node.last_entry).max().unwrap_or_default();
+    let rows = overview.nodes.iter().map(|node| {
         let member = &node.member;
         let if_reachable = |number: u64| node.role.as_ref().map_or_else(String::new, |_| number.to_string());
         [
@@ -223,12 +214,12 @@ fn table(overview: &ClusterOverview) -> String {
             if_reachable(node.committed_entry),
             if_reachable(node.applied_entry),
             if_reachable(node.next_offset),
-            lag(node, overview),
+            if_reachable(longest - node.last_entry),
             member.silent_ms.map_or_else(String::new, |ms| format!("{ms} ms ago")),
             node.role.as_ref().map_or_else(String::new, |_| format!("{:.1} ms", node.write_p99_us as f64 / 1e3)),
             member.trouble.clone().unwrap_or_default(),
         ]
-    }));
+    });
     let trouble = overview.trouble.as_ref().map_or_else(String::new, |why| format!("{why}\n"));
     let voters = overview.nodes.iter().filter(|node| node.member.votes).count();
     let warning = if voters == 2 {
@@ -237,13 +228,7 @@ fn table(overview: &ClusterOverview) -> String {
     } else {
         ""
     };
-    trouble + &columns(&rows) + warning
-}
-
-/// Formats the number of entries by which a node lags behind the longest log.
-fn lag(node: &ClusterNodeReport, overview: &ClusterOverview) -> String {
-    let longest = overview.nodes.iter().map(|node| node.last_entry).max().unwrap_or_default();
-    node.role.as_ref().map_or_else(String::new, |_| (longest - node.last_entry).to_string())
+    trouble + &columns(head, rows) + warning
 }
 
 #[cfg(test)]

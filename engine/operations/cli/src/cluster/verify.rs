@@ -7,7 +7,8 @@ use eventstream_admin::ClusterRequest;
 use eventstream_data_cli::Progress;
 use eventstream_replication::{ClusterNodeReport, ClusterOverview, NodeRead, VerifyStep};
 
-use super::Ask;
+use super::ClusterOptions;
+use crate::print_text;
 
 /// The results of the steps so far, by node.
 #[derive(Default)]
@@ -25,8 +26,9 @@ struct Results {
     difference: Option<String>,
 }
 
-/// Returns the report text, and whether all copies are intact and equal.
-pub(super) fn verify(overview: &ClusterOverview, ask: Ask<'_>) -> Result<(String, bool), String> {
+/// Prints the report, and returns whether all copies are intact and equal.
+pub(super) fn verify(cluster: &ClusterOptions) -> Result<bool, String> {
+    let overview: ClusterOverview = cluster.ask(ClusterRequest::Overview)?;
     let until = overview.nodes.iter().map(|node| node.applied_entry).max().unwrap_or_default();
     let mut results = Results { until, trouble: overview.trouble.clone(), ..Results::default() };
     let mut next = Some(0);
@@ -38,14 +40,16 @@ pub(super) fn verify(overview: &ClusterOverview, ask: Ask<'_>) -> Result<(String
         progress.set(from);
         let is_left = |node: &u64| !results.failed.contains_key(node);
         let nodes: Vec<u64> = overview.nodes.iter().map(|node| node.member.node).filter(is_left).collect();
-        let step = ask(ClusterRequest::Verify { nodes, from, until })?;
+        let step = cluster.ask(ClusterRequest::Verify { nodes, from, until })?;
         let step: VerifyStep =
             serde_json::from_value(step).map_err(|error| format!("invalid response from the engine: {error}"))?;
         next = step.next;
         results.add(step.nodes);
         results.lost.extend(step.lost);
     }
-    Ok(results.report(&overview.nodes))
+    drop(progress);
+    let (text, is_equal) = results.report(&overview.nodes);
+    print_text(&text).map(|()| is_equal)
 }
 
 impl Results {
@@ -71,6 +75,7 @@ impl Results {
 
     fn report(mut self, nodes: &[ClusterNodeReport]) -> (String, bool) {
         let (mut text, mut is_equal) = (String::new(), self.failed.is_empty() && self.corrupt.is_empty());
+        let until = self.until;
         for node in nodes {
             let id = node.member.node;
             let line = if let Some(parts) = self.corrupt.get_mut(&id) {
@@ -79,13 +84,13 @@ impl Results {
             } else if let Some(why) = self.failed.get(&id) {
                 format!("was not compared: {why}")
             } else {
-                match self.read.get(&id) {
-                    read if read.map_or(node.applied_entry, |(_, last)| *last) < self.until => {
+                let read = self.read.get(&id);
+                let reached = read.map_or(node.applied_entry, |(_, last)| *last);
+                match read {
+                    _ if reached < until => {
                         is_equal = false;
-                        let last = read.map_or(node.applied_entry, |(_, last)| *last);
                         format!(
-                            "was compared only up to entry {last} of {}: the node is lagging or was removed",
-                            self.until
+                            "was compared only up to entry {reached} of {until}: the node is lagging or was removed"
                         )
                     }
                     Some((first, last)) => format!("has read entries {first} to {last} and found no corruption"),

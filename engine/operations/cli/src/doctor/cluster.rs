@@ -1,11 +1,9 @@
 //! Checks whether the running engine can serve the replicated stream.
 
-use eventstream_admin::Request;
 use eventstream_config::Config;
-use eventstream_metrics::ClusterReport;
 
 use super::check::Check;
-use crate::control_socket::socket_paths;
+use crate::control_socket::running_report;
 
 const CHECK: &str = "cluster";
 
@@ -14,10 +12,7 @@ pub fn check(config: &Config) -> Option<Check> {
     if !config.cluster.is_on() {
         return None;
     }
-    let sockets = socket_paths(config, eventstream_admin::existing_private_folder);
-    let mut report: serde_json::Value =
-        eventstream_admin::call(sockets, &Request::Status, |_| Ok(())).ok()?.parse().ok()?.value;
-    let cluster: ClusterReport = serde_json::from_value(report.get_mut("cluster")?.take()).ok()?;
+    let cluster = running_report(config)?.cluster?;
     let fix = "eventstream cluster status # shows each node";
     let missing = cluster.members.iter().find(|member| !member.connected);
     Some(match (cluster.trouble, missing) {

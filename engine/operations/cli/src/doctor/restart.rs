@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use eventstream_admin::Request;
 use eventstream_config::Config;
 use eventstream_metrics::Report;
 
 use super::check::Check;
 use super::service::Service;
-use crate::control_socket::socket_paths;
+use crate::control_socket::running_report;
 use crate::socket_buffers;
 
 const CHECK: &str = "restart gap";
@@ -48,14 +47,10 @@ impl Traffic {
 }
 
 pub fn checks(config: &Config, service: Option<&Service>) -> Vec<Check> {
-    let report = || -> Option<Report> {
-        let sockets = socket_paths(config, eventstream_admin::existing_private_folder);
-        Some(eventstream_admin::call(sockets, &Request::Status, |_| Ok(())).ok()?.parse().ok()?.value)
-    };
-    let running = report();
+    let running = running_report(config);
     let traffic = running.as_ref().and_then(|before| {
         std::thread::sleep(SAMPLE_INTERVAL);
-        Traffic::between(before, &report()?)
+        Traffic::between(before, &running_report(config)?)
     });
     // The kernel doubles the requested size.
     let granted = running.as_ref().map(|report| report.udp_buffer_bytes).filter(|bytes| *bytes > 0);

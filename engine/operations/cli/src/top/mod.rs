@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use crate::control_socket::fetch;
+use crate::control_socket::ask;
 use eventstream_admin::{Request, SummaryTable};
 use eventstream_collect::decoding::alerts::ActiveAlert;
 use eventstream_control::health::overview::{Overview, Watcher};
@@ -98,12 +98,12 @@ pub fn run(options: &TopOptions) -> Result<ExitCode, String> {
     let mut watcher = Watcher::default();
     let mut look = || -> Result<Snapshot, String> {
         let config = options.config.as_deref();
-        let report: Report = fetch(&Request::Status, config)?;
+        let report: Report = ask(&Request::Status, config)?;
         // An engine with TCP disabled has no subscriptions.
-        let names = fetch(&Request::Subscriptions, config).ok();
-        let summaries: Vec<SummaryTable> = fetch(&Request::Summaries, config)?;
+        let names = ask(&Request::Subscriptions, config).ok();
+        let summaries: Vec<SummaryTable> = ask(&Request::Summaries, config)?;
         let alerts: Option<Vec<ActiveAlert>> =
-            report.alerts.as_ref().map(|_| fetch(&Request::Alerts, config)).transpose()?;
+            report.alerts.as_ref().map(|_| ask(&Request::Alerts, config)).transpose()?;
         let overview = watcher.look(&report, names.unwrap_or_default());
         let mut panels = Vec::from_iter(alerts.as_deref().map(panels::alerts));
         panels.extend(panels::all(&overview, &summaries));

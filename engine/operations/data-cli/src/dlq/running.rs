@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use eventstream_admin::record_line::Row;
-use eventstream_admin::{ClusterRequest, Listing, Request};
+use eventstream_admin::{ClusterRequest, Listing, Reply, Request};
 use eventstream_replication::{ClusterNodeReport, ClusterOverview};
 use eventstream_search::time;
 use eventstream_storage::ReplayStatus;
@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends a request to the engine of a configuration file. The callback receives each dead letter in the response.
-pub(super) type Ask = fn(&Request, Option<&Path>, &mut dyn FnMut(Value) -> Result<(), String>) -> Result<Value, String>;
+pub(super) type Ask = fn(&Request, Option<&Path>, &mut dyn FnMut(Value) -> Result<(), String>) -> Result<Reply, String>;
 
 /// Prints a dead letter, and returns whether it exists.
 pub(super) fn show(
@@ -33,7 +33,7 @@ pub(super) fn show(
     ask: Ask,
 ) -> Result<bool, String> {
     let request = Request::DlqShow { queue: queue.as_str().to_owned(), offset };
-    Ok(ask(&request, config, &mut |letter| form.print(letter, &mut std::io::stdout()))? == 1)
+    Ok(ask(&request, config, &mut |letter| form.print(letter, &mut std::io::stdout()))?.value == 1)
 }
 
 /// An engine, and the dead letters that a command selects in it.
@@ -56,7 +56,7 @@ impl<'a> RunningEngine<'a> {
     }
 
     fn ask(&self, request: Request) -> Result<Value, String> {
-        (self.ask)(&request, self.config, &mut |_| Ok(()))
+        (self.ask)(&request, self.config, &mut |_| Ok(())).map(|reply| reply.value)
     }
 
     /// Warns about matching dead letters that a command has left out because they are not on disk yet. Returns their
