@@ -30,6 +30,7 @@ mod user;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::atomic::Ordering;
 
 use backup::BackupOptions;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -197,7 +198,7 @@ pub fn main(version: &'static str, is_quick: bool, program: Program) -> ExitCode
         Err(help) => help.exit(),
     };
     let handlers = program.install();
-    run::quick_build::WARNING.set_due(is_quick);
+    run::quick_build::IS_DUE.store(is_quick, Ordering::Relaxed);
     let result = match cli.command {
         Command::Run(options) => run::run(&options, handlers),
         Command::Check(options) => options.run(),

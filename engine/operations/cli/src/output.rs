@@ -10,10 +10,11 @@
 use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use eventstream_core::memory::off_data_path;
+use eventstream_core::runtime::lock;
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
@@ -72,7 +73,7 @@ impl Output {
     /// Queues one or more complete lines.
     pub fn print(&self, text: impl Into<Vec<u8>>) {
         let text = text.into();
-        let mut state = self.0.lock();
+        let mut state = lock(&self.0.state);
         if state.waiting_bytes + text.len() <= WAITING_BYTES_MAX {
             state.waiting_bytes += text.len();
             state.waiting.push_back(Entry::Text(text));
@@ -88,7 +89,7 @@ impl Output {
     /// Queues time-sensitive text, but only if all earlier text has been written. Returns an error if the stream is
     /// backed up or its last write failed.
     pub(crate) fn print_now_or_never(&self, text: String) -> Result<(), String> {
-        let state = self.0.lock();
+        let state = lock(&self.0.state);
         if state.is_behind() {
             return Err("the output is not being read".into());
         }
@@ -102,8 +103,8 @@ impl Output {
     /// Waits up to `timeout` for all queued text to be written. Returns an error on timeout or if the last write
     /// failed.
     pub fn flush(&self, timeout: Duration) -> Result<(), String> {
-        let timeout = self.0.lock().flush_limit.map_or(timeout, |limit| limit.min(timeout));
-        let waited = self.0.changed.wait_timeout_while(self.0.lock(), timeout, |state| state.is_behind());
+        let timeout = lock(&self.0.state).flush_limit.map_or(timeout, |limit| limit.min(timeout));
+        let waited = self.0.changed.wait_timeout_while(lock(&self.0.state), timeout, |state| state.is_behind());
         let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         match &state.failure {
             _ if state.is_behind() => Err("the output is not being read".into()),
@@ -114,12 +115,12 @@ impl Output {
 
     /// Caps the timeout of every later [`flush`](Self::flush).
     pub(crate) fn limit_flushes(&self, limit: Duration) {
-        self.0.lock().flush_limit = Some(limit);
+        lock(&self.0.state).flush_limit = Some(limit);
     }
 
     /// Restricts the writer thread to `cpus`, to keep it off the data threads' CPUs.
     pub fn confine(&self, cpus: &[u32]) {
-        self.0.lock().waiting.push_back(Entry::Confine(cpus.to_vec()));
+        lock(&self.0.state).waiting.push_back(Entry::Confine(cpus.to_vec()));
         self.0.changed.notify_all();
     }
 }
@@ -133,13 +134,6 @@ impl Write for Output {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-impl OutputQueue {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Poisoning is harmless, because no update under this lock can be left incomplete.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -176,14 +170,14 @@ impl<S: AsFd> Writer<S> {
                     continue;
                 }
             };
-            self.shared.lock().failure = written.err().map(|error| error.to_string());
+            lock(&self.shared.state).failure = written.err().map(|error| error.to_string());
         }
     }
 
     /// Blocks until an entry is available. This thread is never joined; the process exits while it waits here or in a
     /// write.
     fn next(&self) -> Entry {
-        let mut state = self.shared.lock();
+        let mut state = lock(&self.shared.state);
         state.is_writing = false;
         self.shared.changed.notify_all();
         loop {

@@ -79,17 +79,8 @@ impl Messages {
         self.output.print(self.lines.plain(Level::ERROR, text));
     }
 
-    /// Prints suppressed duplicates that are now due. Call this once per second.
-    pub(crate) fn print_held_back(&self) {
-        self.print(false);
-    }
-
-    /// Prints all remaining suppressed duplicates. Call this at shutdown.
-    pub(crate) fn print_rest(&self) {
-        self.print(true);
-    }
-
-    fn print(&self, is_shutdown: bool) {
+    /// Prints the suppressed duplicates that are due, or all of them at shutdown. Call this once per second.
+    pub(crate) fn print_held_back(&self, is_shutdown: bool) {
         let lines = self.lines.held_back(is_shutdown);
         if !lines.is_empty() {
             self.output.print(lines);

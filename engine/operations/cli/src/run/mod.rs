@@ -117,7 +117,9 @@ pub(crate) fn run(options: &RunOptions, handlers: MakeHandlers) -> Result<ExitCo
     };
     Ok(match configured(&options.layout) {
         Ok(mut config) => {
-            config.places.is_unattended = failed_start::is_supervised() && !has_predecessor(options, &config);
+            // If `--take-over` finds no engine, the start is an ordinary one, and fails like one.
+            config.places.is_unattended = failed_start::is_supervised()
+                && !predecessor_paths(options, &config).iter().any(|path| Predecessor::may_listen_at(path));
             let handlers = handlers(&config).map_err(|errors| errors.to_string());
             let result = handlers.and_then(|handlers| run_configured(options, &config, handlers));
             result.unwrap_or_else(|message| failed(message, config.log.format))
@@ -126,13 +128,12 @@ pub(crate) fn run(options: &RunOptions, handlers: MakeHandlers) -> Result<ExitCo
     })
 }
 
-/// Returns whether `--take-over` finds an engine. If not, the start is an ordinary one, and fails like one.
-fn has_predecessor(options: &RunOptions, config: &Config) -> bool {
+/// Returns the control sockets at which `--take-over` looks for an engine.
+fn predecessor_paths(options: &RunOptions, config: &Config) -> Vec<PathBuf> {
     match &options.take_over {
-        Some(Some(path)) => Predecessor::may_listen_at(path),
-        Some(None) => socket_paths(config, eventstream_admin::existing_private_folder)
-            .any(|path| Predecessor::may_listen_at(&path)),
-        None => false,
+        Some(Some(path)) => vec![path.clone()],
+        Some(None) => socket_paths(config, eventstream_admin::existing_private_folder).collect(),
+        None => Vec::new(),
     }
 }
 
@@ -147,10 +148,10 @@ fn run_configured(options: &RunOptions, config: &Config, handlers: SharedHandler
         tracing::warn!(target: LOG_TARGET, %error, "cannot raise the open file limit; fewer TCP clients will be able to connect");
     }
     crate::check::retention::warnings(config).iter().for_each(|it| tracing::warn!(target: LOG_TARGET, "{it}"));
-    quick_build::WARNING.log_once(config);
+    quick_build::warn_once(config);
     let handlers = privileges.confine(handlers);
     let result = run_engine(options, config.clone(), handlers, &log, &privileges, bridges);
-    log.print_rest();
+    log.print_held_back(true);
     if let Err(message) = &result {
         log.error(&format!("eventstream: {message}"));
     }
@@ -172,6 +173,9 @@ fn run_engine(
         Output::to("stdout", std::io::stdout()).map_err(|error| format!("cannot start the output thread: {error}"))?;
     let mut process = Process::new(options, log, &screen, privileges, bridges);
     let report = process.run(config.clone(), handlers)?;
+    if let Some((path, failure)) = process.stop_losses_path.as_ref().zip(process.failure.as_ref()) {
+        stop_losses::save(path, &report.run_id, failure);
+    }
     let saved = report_file::save(&report, options.report.as_deref());
     let _ = log.output.flush(LOG_FLUSH_TIMEOUT);
     screen.print(ledger_table(&report));

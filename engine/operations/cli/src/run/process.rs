@@ -24,13 +24,11 @@ use super::blocking::on_new_thread;
 use super::bridges::Bridges;
 use super::retried_factory::{IdleSocket, retried};
 use super::serving::Outcome;
-use super::{RunOptions, stop_losses};
+use super::{LOG_TARGET, RunOptions, predecessor_paths};
 use crate::control_socket::socket_paths;
 use crate::logging::Messages;
 use crate::output::Output;
 use crate::sandbox::Privileges;
-
-const LOG_TARGET: &str = "eventstream::run";
 
 /// Interval at which a lingering process checks that an engine is running.
 const LINGER_INTERVAL: Duration = Duration::from_millis(250);
@@ -95,14 +93,6 @@ impl<'a> Process<'a> {
 
     /// Runs the engine until it shuts down or another process has replaced it. Returns the final report.
     pub fn run(&mut self, config: Config, handlers: SharedHandlers) -> Result<Report, String> {
-        let report = self.run_until_stopped(config, handlers)?;
-        if let Some((path, failure)) = self.stop_losses_path.as_ref().zip(self.failure.as_ref()) {
-            stop_losses::save(path, &report.run_id, failure);
-        }
-        Ok(report)
-    }
-
-    fn run_until_stopped(&mut self, config: Config, handlers: SharedHandlers) -> Result<Report, String> {
         let mut runtime = new_runtime()?;
         let idle_socket = IdleSocket::default();
         // An application's heap is its own.
@@ -179,19 +169,13 @@ impl<'a> Process<'a> {
     fn start(&mut self, runtime: &Runtime, mut config: Config, handlers: SharedHandlers) -> Result<Engine, String> {
         let mut descriptors;
         (self.store, descriptors) = Store::from_env();
-        self.predecessor = match &self.options.take_over {
-            Some(Some(path)) => Predecessor::connect([path.clone()])?,
-            Some(None) => Predecessor::connect(socket_paths(&config, eventstream_admin::existing_private_folder))?,
-            None => None,
-        };
+        self.predecessor = Predecessor::connect(predecessor_paths(self.options, &config))?;
         config.places.is_unattended = super::failed_start::is_supervised() && self.predecessor.is_none();
         if let Some(predecessor) = &self.predecessor {
             let _context = runtime.enter();
-            ControlSocket::check(
-                socket_paths(&config, eventstream_admin::private_folder),
-                predecessor.socket_path().as_deref(),
-            )
-            .map_err(|error| format!("cannot open a control socket: {error}"))?;
+            let paths = socket_paths(&config, eventstream_admin::private_folder);
+            ControlSocket::check(paths, predecessor.socket_path().as_deref())
+                .map_err(|error| format!("cannot open a control socket: {error}"))?;
             predecessor.request_connections(&config);
         }
         let text = |error: EngineError| error.to_string();

@@ -4,32 +4,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use eventstream_config::Config;
 
-const LOG_TARGET: &str = "eventstream::run";
+use super::LOG_TARGET;
 
-pub static WARNING: Warning = Warning { is_due: AtomicBool::new(false) };
+/// Whether this is such a build, and it has not warned yet.
+pub static IS_DUE: AtomicBool = AtomicBool::new(false);
 
-pub struct Warning {
-    is_due: AtomicBool,
-}
-
-impl Warning {
-    pub(crate) fn set_due(&self, is_due: bool) {
-        self.is_due.store(is_due, Ordering::Relaxed);
+/// Logs the warning for the first configuration that stores or decodes. Returns whether it did.
+pub(crate) fn warn_once(config: &Config) -> bool {
+    let is_slow = config.storage.directory.is_some() || config.inputs.iter().any(|input| input.decoding.is_some());
+    let is_due = is_slow && IS_DUE.swap(false, Ordering::Relaxed);
+    if is_due {
+        tracing::warn!(
+            target: LOG_TARGET,
+            "this is a quick build, which takes about four times the CPU time to store or decode events; for real \
+         traffic, install a package or run `cargo build --release --package eventstream`"
+        );
     }
-
-    /// Logs the warning for the first configuration that stores or decodes. Returns whether it did.
-    pub(crate) fn log_once(&self, config: &Config) -> bool {
-        let is_slow = config.storage.directory.is_some() || config.inputs.iter().any(|input| input.decoding.is_some());
-        let is_due = is_slow && self.is_due.swap(false, Ordering::Relaxed);
-        if is_due {
-            tracing::warn!(
-                target: LOG_TARGET,
-                "this is a quick build, which takes about four times the CPU time to store or decode events; for real \
-                 traffic, install a package or run `cargo build --release --package eventstream`"
-            );
-        }
-        is_due
-    }
+    is_due
 }
 
 #[cfg(test)]
@@ -41,8 +32,8 @@ mod tests {
         let config = |text| Config::parse(text, "test").unwrap();
         let undecoded = config("inputs: [{udp_port: 5514, format: datagram, topic: t}]");
         for text in ["storage: {directory: /data}", "inputs: [{udp_port: 5514, decode: syslog, topic: t}]"] {
-            let warning = Warning { is_due: AtomicBool::new(true) };
-            let logged = [&undecoded, &config(text), &config(text)].map(|config| warning.log_once(config));
+            IS_DUE.store(true, Ordering::Relaxed);
+            let logged = [&undecoded, &config(text), &config(text)].map(warn_once);
             assert_eq!(logged, [false, true, false], "{text}");
         }
     }

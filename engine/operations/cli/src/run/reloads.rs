@@ -41,8 +41,7 @@ pub async fn serve(mut requests: Receiver<ReloadRequest>, control: Control, layo
             let mut warnings = Vec::new();
             (reload(&control, &layout, &bridges, &mut warnings), warnings)
         });
-        let reloaded = reloaded.await;
-        let (reloaded, warnings) = reloaded.unwrap_or_else(|error| (Err(error), Vec::new()));
+        let (reloaded, warnings) = reloaded.await.unwrap_or_else(|error| (Err(error), Vec::new()));
         request.answer(reloaded, &warnings);
     }
 }
@@ -61,7 +60,7 @@ fn reload(
             *warnings = retention::warnings(&config);
             warnings.iter().for_each(|warning| tracing::warn!(target: LOG_TARGET, "{warning}"));
             let reloaded = bridges.reload(control, config)?;
-            quick_build::WARNING.log_once(&control.config());
+            quick_build::warn_once(&control.config());
             warnings.extend(bridges.warnings().into_iter().chain(reloaded.warning));
             Ok(reloaded.restart_keys)
         }),

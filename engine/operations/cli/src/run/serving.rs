@@ -19,11 +19,9 @@ use super::announcement::{announcement, layout};
 use super::blocking::{ShutdownThread, on_new_thread};
 use super::process::Process;
 use super::supervisor::{self, Supervisor};
-use super::{LOG_FLUSH_TIMEOUT, admin_port, reloads, stop_losses};
+use super::{LOG_FLUSH_TIMEOUT, LOG_TARGET, admin_port, reloads, stop_losses};
 use crate::control_socket::socket_paths;
 use crate::output::Output;
-
-const LOG_TARGET: &str = "eventstream::run";
 
 /// Maximum time to wait for standard output or standard error while no process reads the sockets.
 const GAP_FLUSH_TIMEOUT: Duration = Duration::from_millis(20);
@@ -241,7 +239,7 @@ impl Process<'_> {
                     negotiating = None;
                 },
                 _ = tick.tick() => {
-                    self.log.print_held_back();
+                    self.log.print_held_back(false);
                     self.has_lost_directory = control.is_data_directory_replaced();
                     self.failure = control.dead_thread().map(|thread| {
                         format!("the thread {thread} has died; the events that it held or did not read are lost")
@@ -316,10 +314,8 @@ impl Notifier {
                         self.control.cut_drain_short();
                     }
                 },
-                _ = self.tick.tick() => match &mut self.supervisor {
-                    Some(supervisor) if self.control.needs_more_time() => supervisor.extend_timeout(),
-                    Some(supervisor) => supervisor.notify_draining(),
-                    None => {}
+                _ = self.tick.tick() => if let Some(supervisor) = &mut self.supervisor {
+                    supervisor.notify_draining(self.control.needs_more_time());
                 },
             }
         }

@@ -89,21 +89,17 @@ impl Supervisor {
         self.send([Stopping, Status("draining"), Custom(&extend), Watchdog]);
     }
 
-    /// Extends the supervisor's timeout while the shutdown waits for the disk or makes progress.
-    pub(crate) fn extend_timeout(&mut self) {
-        let extend = format!("EXTEND_TIMEOUT_USEC={}", self.stop_timeout.as_micros());
-        self.send([Custom(&extend), Watchdog]);
-    }
-
     /// Shows the reason for a failed start as the service's status.
     pub(crate) fn notify_failure(&mut self, error: &str) {
         // The status is one line, and systemd ignores a message of more than 4 KiB.
         self.send([Status(&format!("failed: {:.500}", error.replace('\n', " ")))]);
     }
 
-    /// Feeds the watchdog during the drain, which has its own timeout.
-    pub(crate) fn notify_draining(&mut self) {
-        self.send([Watchdog]);
+    /// Feeds the watchdog during the drain. Extends the supervisor's timeout if the shutdown `needs_more_time`, because
+    /// it waits for the disk or makes progress.
+    pub(crate) fn notify_draining(&mut self, needs_more_time: bool) {
+        let extend = format!("EXTEND_TIMEOUT_USEC={}", self.stop_timeout.as_micros());
+        self.send(needs_more_time.then_some(Custom(&extend)).into_iter().chain([Watchdog]));
     }
 
     /// Sends a notification. `sd_notify::notify` is unsuitable, because it can block and does not support abstract

@@ -26,9 +26,10 @@ pub mod user;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use eventstream_config::Config;
+use eventstream_core::runtime::lock;
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use rustix::thread::{
     CapabilitySet, CapabilitySets, capabilities, clear_ambient_capability_set, set_capabilities, set_no_new_privs,
@@ -137,17 +138,13 @@ impl Privileges {
     /// Records the error if the kernel did not allow a privilege to be dropped.
     fn note(&self, privilege: &'static str, taken: io::Result<()>) {
         if let Err(error) = taken {
-            self.not_dropped().insert(privilege, error.to_string());
+            lock(&self.refused).insert(privilege, error.to_string());
         }
-    }
-
-    fn not_dropped(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Describes the privileges that could not be dropped so far, if any.
     pub fn refused(&self) -> Option<String> {
-        let refused = self.not_dropped();
+        let refused = lock(&self.refused);
         let refused: Vec<String> = refused.iter().map(|(privilege, error)| format!("{privilege} ({error})")).collect();
         (!refused.is_empty()).then(|| refused.join(", "))
     }
@@ -157,7 +154,7 @@ impl Privileges {
 impl std::fmt::Display for Privileges {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let user = rustix::process::geteuid();
-        if self.not_dropped().contains_key(CAPABILITIES) {
+        if lock(&self.refused).contains_key(CAPABILITIES) {
             return write!(f, "privileges: uid {user}; all threads keep their capabilities: {}", names(self.had));
         }
         write!(f, "privileges: uid {user}; data threads keep no capabilities")?;
