@@ -8,8 +8,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use eventstream_config::Config;
-use nix::unistd::{Gid, Group, User, getgrouplist, setgroups, setresgid, setresuid};
-use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities, set_keep_capabilities};
+use nix::unistd::{Gid, Group, User, getgrouplist};
+use rustix::thread::{CapabilitySet, capabilities};
 
 use super::check::{Check, Level};
 use super::service::{Service, UNIT};
@@ -125,15 +125,7 @@ fn become_service(service: &Service) -> Result<(), Box<dyn std::error::Error>> {
     for name in service.words("SupplementaryGroups") {
         groups.push(group(name)?);
     }
-    set_keep_capabilities(true)?;
-    setgroups(&groups)?;
-    setresgid(gid, gid, gid)?;
-    setresuid(uid, uid, uid)?;
-    let kept = capabilities(None)?.permitted & service.capabilities(uid.is_root());
-    Ok(set_capabilities(
-        None,
-        CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() },
-    )?)
+    user::switch(uid, gid, &groups, service.capabilities(uid.is_root())).map_err(|(_, error)| error.into())
 }
 
 fn group(name: &str) -> Result<Gid, String> {

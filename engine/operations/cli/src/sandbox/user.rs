@@ -2,7 +2,7 @@
 
 use std::ffi::CString;
 
-use nix::unistd::{Uid, User, getgrouplist, setgroups, setresgid, setresuid};
+use nix::unistd::{Gid, Uid, User, getgrouplist, setgroups, setresgid, setresuid};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities, set_keep_capabilities};
 
@@ -21,19 +21,24 @@ pub(crate) fn change_to(name: &str, for_set_up: CapabilitySet) -> Result<(), Str
     };
     let c_name = CString::new(user.name.as_str()).map_err(|error| failed("invalid name", &error))?;
     let groups = getgrouplist(&c_name, user.gid).map_err(|error| failed("group lookup", &error))?;
-    // Otherwise, changing the user would clear all capabilities.
-    set_keep_capabilities(true).map_err(|error| failed("capabilities", &error))?;
-    setgroups(&groups).map_err(|error| failed("setgroups", &error))?;
-    setresgid(user.gid, user.gid, user.gid).map_err(|error| failed("setresgid", &error))?;
-    setresuid(user.uid, user.uid, user.uid).map_err(|error| failed("setresuid", &error))?;
-    let kept = capabilities(None).map_err(|error| failed("capabilities", &error))?.permitted & for_set_up;
-    let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() };
-    set_capabilities(None, sets).map_err(|error| failed("capabilities", &error))?;
+    switch(user.uid, user.gid, &groups, for_set_up).map_err(|(what, error)| failed(what, &error))?;
     // After a user change, the kernel marks the process as not dumpable, which blocks debuggers, core dumps and the
     // process's own access to its /proc directory. That protects secrets read as root, but the engine has not read any
     // yet.
     let _ = set_dumpable_behavior(DumpableBehavior::Dumpable);
     Ok(())
+}
+
+/// Sets the process's ids, and keeps only the capabilities in `kept`. An error includes the name of the failed step.
+pub(crate) fn switch(uid: Uid, gid: Gid, groups: &[Gid], kept: CapabilitySet) -> Result<(), (&'static str, String)> {
+    // Otherwise, changing the user would clear all capabilities.
+    set_keep_capabilities(true).map_err(|error| ("capabilities", error.to_string()))?;
+    setgroups(groups).map_err(|error| ("setgroups", error.to_string()))?;
+    setresgid(gid, gid, gid).map_err(|error| ("setresgid", error.to_string()))?;
+    setresuid(uid, uid, uid).map_err(|error| ("setresuid", error.to_string()))?;
+    let kept = capabilities(None).map_err(|error| ("capabilities", error.to_string()))?.permitted & kept;
+    let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() };
+    set_capabilities(None, sets).map_err(|error| ("capabilities", error.to_string()))
 }
 
 /// Looks up a user by name or numeric id.
