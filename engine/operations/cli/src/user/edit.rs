@@ -19,10 +19,11 @@ const HEAD: &str =
 
 /// The contents of the users file. Other edits are locked out until this is dropped.
 pub(super) struct UsersFile {
-    path: PathBuf,
+    pub path: PathBuf,
     text: String,
     pub users: Vec<User>,
-    is_new: bool,
+    /// Whether the file did not exist when it was opened.
+    pub is_new: bool,
     _lock: File,
 }
 
@@ -58,26 +59,17 @@ impl UsersFile {
         Ok(Self { path, text, users, is_new, _lock: dir })
     }
 
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Returns whether the file did not exist when it was opened.
-    pub fn is_new(&self) -> bool {
-        self.is_new
-    }
-
-    pub fn add(&mut self, user: User) -> Result<(), String> {
+    pub fn add(&self, user: User) -> Result<(), String> {
         if self.users.iter().any(|other| other.name == user.name) {
             return Err(format!("{}: user `{}` already exists; remove it first", self.path.display(), user.name));
         }
         let text = with_entry(&self.text, &self.users, &user);
         let by_hand = format!("add this entry by hand:\n{}", entry(&user, "", "\n"));
-        let users = self.users.iter().cloned().chain([user]).collect();
-        self.replace(text, users, &by_hand)
+        let users = Vec::from_iter(self.users.iter().cloned().chain([user]));
+        self.replace(&text, &users, &by_hand)
     }
 
-    pub fn remove(&mut self, name: &str) -> Result<(), String> {
+    pub fn remove(&self, name: &str) -> Result<(), String> {
         let Some(index) = self.users.iter().position(|user| &*user.name == name) else {
             return Err(format!("{}: there is no user `{name}`", self.path.display()));
         };
@@ -85,18 +77,15 @@ impl UsersFile {
         let line = self.users[index].line;
         let mut users = self.users.clone();
         users.remove(index);
-        self.replace(text, users, &format!("remove the entry on line {line} by hand"))
+        self.replace(&text, &users, &format!("remove the entry on line {line} by hand"))
     }
 
     /// Writes `text` if it parses to exactly `users`.
-    fn replace(&mut self, text: String, users: Vec<User>, by_hand: &str) -> Result<(), String> {
-        let without_lines =
-            |users: Vec<User>| users.into_iter().map(|user| User { line: 0, ..user }).collect::<Vec<_>>();
-        match parse_users(&text, "") {
-            Ok(read) if without_lines(read.clone()) == without_lines(users) => {
-                replace::replace(&Access::Private, &self.path, text.as_bytes()).map_err(with_path(&self.path))?;
-                (self.text, self.users) = (text, read);
-                Ok(())
+    fn replace(&self, text: &str, users: &[User], by_hand: &str) -> Result<(), String> {
+        let without_lines = |users: &[User]| Vec::from_iter(users.iter().map(|user| User { line: 0, ..user.clone() }));
+        match parse_users(text, "") {
+            Ok(read) if without_lines(&read) == without_lines(users) => {
+                replace::replace(&Access::Private, &self.path, text.as_bytes()).map_err(with_path(&self.path))
             }
             _ => Err(format!(
                 "{}: cannot edit the user list automatically because of its formatting; {by_hand}",

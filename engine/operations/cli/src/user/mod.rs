@@ -117,24 +117,17 @@ fn word<T: Copy>(words: eventstream_settings::Words<T>) -> impl Fn(&str) -> Resu
 }
 
 impl FileOptions {
-    fn path(&self) -> Result<PathBuf, String> {
-        match (&self.file, &self.config) {
-            (Some(path), _) => Ok(path.clone()),
-            (None, None) => {
-                Err("specify the users file with --file, or the configuration file with --config".to_owned())
-            }
-            (None, Some(path)) => {
-                let (config, _) =
-                    Config::load_keys(path, &[("access", "users_file")]).map_err(|errors| errors.to_string())?;
-                let missing =
-                    || format!("{}: access.users_file is not set, so the engine has no users", path.display());
-                config.access.users_file.ok_or_else(missing)
-            }
-        }
-    }
-
     fn open(&self, may_be_new: bool) -> Result<UsersFile, String> {
-        UsersFile::open(&self.path()?, may_be_new)
+        if let Some(file) = &self.file {
+            return UsersFile::open(file, may_be_new);
+        }
+        let path = self
+            .config
+            .as_ref()
+            .ok_or("specify the users file with --file, or the configuration file with --config")?;
+        let (config, _) = Config::load_keys(path, &[("access", "users_file")]).map_err(|errors| errors.to_string())?;
+        let missing = || format!("{}: access.users_file is not set, so the engine has no users", path.display());
+        UsersFile::open(&config.access.users_file.ok_or_else(missing)?, may_be_new)
     }
 }
 
@@ -155,19 +148,18 @@ impl UserCommand {
                 Ok(true)
             }
             Self::Remove { name, file } => {
-                let mut users = file.open(false)?;
-                users.remove(name)?;
+                file.open(false)?.remove(name)?;
                 eprintln!("eventstream: removed `{name}`; run `eventstream reload` to close that user's connections");
                 Ok(true)
             }
             Self::Check { name, publish, subscribe, file } => {
                 let file = file.open(false)?;
                 let Some(name) = name else {
-                    print_text(&format!("{}: valid, {} users\n", file.path().display(), file.users.len()))?;
+                    print_text(&format!("{}: valid, {} users\n", file.path.display(), file.users.len()))?;
                     return Ok(true);
                 };
                 let user = file.users.iter().find(|user| *user.name == **name);
-                let user = user.ok_or_else(|| format!("{}: there is no user `{name}`", file.path().display()))?;
+                let user = user.ok_or_else(|| format!("{}: there is no user `{name}`", file.path.display()))?;
                 check(user, publish, subscribe)
             }
         }
@@ -194,14 +186,14 @@ impl NewUser {
         if self.no_token && (!user.is_anonymous() || self.admin.contains(&AdminAction::Control)) {
             return Err("--no-token: the user must be named `anonymous`, and cannot have `--admin control`".to_owned());
         }
-        let mut file = self.file.open(true)?;
+        let file = self.file.open(true)?;
         file.add(user)?;
         if let Some(token) = token {
             let printed = writeln!(std::io::stdout(), "{}", token.as_str());
             printed.map_err(|error| format!("cannot print the token ({error}): remove the user and add it again"))?;
         }
-        let path = file.path().display();
-        if file.is_new() {
+        let path = file.path.display();
+        if file.is_new {
             eprintln!("eventstream: created {path}; make sure that the engine's user can read it");
         }
         eprintln!(
