@@ -22,9 +22,6 @@ pub struct Problem {
     /// The 1-based line number of the invalid event in a JSON lines body.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub line: Option<usize>,
-    /// The first valid position in the log, if a subscription requested one that no longer exists.
-    #[serde(skip)]
-    pub first_valid: Option<(u32, u64)>,
 }
 
 #[derive(Serialize)]
@@ -34,7 +31,7 @@ pub struct Body<'a> {
 
 impl Problem {
     pub fn new(status: StatusCode, code: &str, message: impl Into<String>) -> Self {
-        Self { status, code: code.to_owned(), message: message.into(), line: None, first_valid: None }
+        Self { status, code: code.to_owned(), message: message.into(), line: None }
     }
 
     pub fn invalid(message: impl Into<String>) -> Self {
@@ -88,11 +85,7 @@ impl From<Error> for Problem {
             Error::Unreachable(reason) | Error::Socket(reason) => format!("no connection to the engine: {reason}"),
             error => error.to_string(),
         };
-        let first_valid = match error {
-            Error::SubscriptionRefused { first_valid, .. } => first_valid,
-            _ => None,
-        };
-        Self { first_valid, ..Self::new(status, code, message) }
+        Self::new(status, code, message)
     }
 }
 
