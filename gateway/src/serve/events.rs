@@ -61,22 +61,21 @@ pub async fn subscribe(
     Parameters(parameters): Parameters<EventsParameters>,
 ) -> Result<Response, Problem> {
     let EventsParameters { filter, payload_filter, start, stream, classes, for_ms } = parameters;
-    let wanted = SubscriptionOptions { filter, payload_filter, start, stream, classes };
+    let wanted = SubscriptionOptions { filter, payload_filter, start, stream, classes, ..Default::default() };
     gateway.engine.authenticate(&caller).await?;
     let slot = gateway.subscription_slot()?;
     let mut first = b": subscribed\n\n".to_vec();
-    let source = match wanted.is_logged() {
-        true => {
-            let upstream =
-                logged(&gateway, &caller, &wanted, last_event_id(&headers, wanted.stream())?, &mut first).await?;
-            let left_out = upstream.session().left_out();
-            if wanted.stream.is_none() && !left_out.is_empty() {
-                text::append_left_out(&mut first, left_out);
-            }
-            let ids = EventIds::new(upstream.session(), wanted.stream());
-            Source::own(upstream, Some(ids))
+    let source = if wanted.is_shareable() {
+        Source::Shared(gateway.engine.listen(&caller, wanted.topics()?).await?)
+    } else {
+        let upstream =
+            logged(&gateway, &caller, &wanted, last_event_id(&headers, wanted.stream())?, &mut first).await?;
+        let left_out = upstream.session().left_out();
+        if wanted.stream.is_none() && !left_out.is_empty() {
+            text::append_left_out(&mut first, left_out);
         }
-        false => Source::Shared(gateway.engine.listen(&caller, wanted.topics()?).await?),
+        let ids = EventIds::new(upstream.session(), wanted.stream());
+        Source::own(upstream, Some(ids))
     };
     let end = for_ms.and_then(|for_ms| Instant::now().checked_add(Duration::from_millis(for_ms)));
     let events = Events { source, first: Some(first.into()), end, gateway, _slot: slot };

@@ -28,8 +28,8 @@ use self::proto::{
 use super::Gateway;
 use super::body::{BODY_TIMEOUT, BufferedBody, Encoding, Limit, UNCOUNTED_BYTES};
 use super::caller::Caller;
+use super::engine;
 use super::engine::upstream::Upstream;
-use super::engine::{self, Engine};
 use super::lines;
 use super::memory::Share;
 use super::messages::{Messages, Reader};
@@ -207,7 +207,7 @@ impl EventStream for Service {
         let Some(RequestKind::Subscription(wanted)) = first.and_then(|request| request.request) else {
             return Err(Problem::invalid("the first request must contain a subscription").into());
         };
-        let upstream = subscribe(&self.0.engine, &caller, wanted).await?;
+        let upstream = self.0.engine.subscribe(&caller, options(wanted).subscription()?).await?;
         let left_out = upstream.session().left_out().join(",");
         let subscriber = Subscriber { upstream, requests: requests.fuse(), next: None };
         let (sender, mut responses) = mpsc::channel(1);
@@ -313,35 +313,28 @@ fn answer(outcome: engine::Outcome) -> Answer {
     Answer { outcome: outcome.into(), duplicate, id: id.into(), reason }
 }
 
-async fn subscribe(engine: &Engine, caller: &Caller, wanted: Subscription) -> Result<Upstream, Problem> {
-    let Subscription { filter, r#where, start, stream, classes, keeper, take_over, .. } = wanted;
-    let given = |text: String| Some(text).filter(|text| !text.is_empty());
-    let place = SubscriptionOptions {
-        filter,
-        payload_filter: given(r#where),
-        start: given(start),
-        stream: given(stream),
-        classes: given(classes),
+/// Converts a request, in which an empty text or a zero stands for an option that is not set.
+fn options(wanted: Subscription) -> SubscriptionOptions {
+    let text = |text: String| (!text.is_empty()).then_some(text);
+    let number = |number: u32| (number > 0).then_some(number);
+    let (durable, group) = match wanted.keeper {
+        Some(Keeper::Durable(name)) => (Some(name), None),
+        Some(Keeper::Group(name)) => (None, Some(name)),
+        None => (None, None),
     };
-    let mut subscription = place.subscription()?;
-    subscription = match &keeper {
-        Some(Keeper::Durable(name)) => subscription.durable(name),
-        Some(Keeper::Group(name)) => subscription.group(name),
-        None => subscription,
-    };
-    if take_over {
-        subscription = subscription.take_over();
+    SubscriptionOptions {
+        filter: wanted.filter,
+        payload_filter: text(wanted.r#where),
+        start: text(wanted.start),
+        stream: text(wanted.stream),
+        classes: text(wanted.classes),
+        durable,
+        group,
+        take_over: wanted.take_over,
+        max_in_flight: number(wanted.max_in_flight),
+        ack_wait_ms: number(wanted.ack_wait_ms),
+        max_deliveries: number(wanted.max_deliveries),
     }
-    if wanted.max_in_flight > 0 {
-        subscription = subscription.max_in_flight(wanted.max_in_flight);
-    }
-    if wanted.ack_wait_ms > 0 {
-        subscription = subscription.ack_wait_ms(wanted.ack_wait_ms);
-    }
-    if wanted.max_deliveries > 0 {
-        subscription = subscription.max_deliveries(wanted.max_deliveries);
-    }
-    engine.subscribe(caller, subscription).await
 }
 
 type Responses = mpsc::Sender<Result<SubscribeResponse, Status>>;

@@ -33,24 +33,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size of each WebSocket's read and write buffers.
 const BUFFER_BYTES: usize = 4 << 10;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SocketParameters {
-    filter: String,
-    #[serde(rename = "where")]
-    payload_filter: Option<String>,
-    start: Option<String>,
-    stream: Option<String>,
-    classes: Option<String>,
-    durable: Option<String>,
-    group: Option<String>,
-    #[serde(default)]
-    take_over: bool,
-    max_in_flight: Option<u32>,
-    ack_wait_ms: Option<u32>,
-    max_deliveries: Option<u32>,
-}
-
 /// A client message that acks, extends, retries or rejects events on a durable or group subscription.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
@@ -72,7 +54,7 @@ pub async fn subscribe(
     State(gateway): State<Arc<Gateway>>,
     caller: Caller,
     Extension(connection): Extension<Arc<Connection>>,
-    Parameters(parameters): Parameters<SocketParameters>,
+    Parameters(wanted): Parameters<SubscriptionOptions>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, Problem> {
     let upgrade = upgrade.map_err(|rejected| {
@@ -80,7 +62,7 @@ pub async fn subscribe(
         Problem::new(StatusCode::UPGRADE_REQUIRED, "no_websocket", message)
     })?;
     gateway.engine.authenticate(&caller).await?;
-    let (source, greeting) = source(&gateway, &caller, parameters).await?;
+    let (source, greeting) = source(&gateway, &caller, &wanted).await?;
     let request_bytes_max = REQUEST_BYTES_MAX.min(gateway.limits.body_bytes);
     let upgrade =
         upgrade.protocols([SUBPROTOCOL]).max_message_size(request_bytes_max).max_frame_size(request_bytes_max);
@@ -91,36 +73,12 @@ pub async fn subscribe(
     }))
 }
 
-async fn source(gateway: &Gateway, caller: &Caller, parameters: SocketParameters) -> Result<(Source, String), Problem> {
-    let SocketParameters { filter, payload_filter, start, stream, classes, durable, group, .. } = parameters;
-    let wanted = SubscriptionOptions { filter, payload_filter, start, stream, classes };
-    let is_kept = durable.is_some() || group.is_some();
-    let has_options = parameters.take_over
-        || parameters.max_in_flight.or(parameters.ack_wait_ms).or(parameters.max_deliveries).is_some();
-    if !is_kept && !wanted.is_logged() && !has_options {
+async fn source(gateway: &Gateway, caller: &Caller, wanted: &SubscriptionOptions) -> Result<(Source, String), Problem> {
+    if wanted.is_shareable() {
         let listener = gateway.engine.listen(caller, wanted.topics()?).await?;
         return Ok((Source::Shared(listener), json!({"subscribed": {}}).to_string()));
     }
-    let mut subscription = wanted.subscription()?;
-    subscription = match (durable, group) {
-        (Some(_), Some(_)) => return Err(Problem::invalid("durable and group are mutually exclusive")),
-        (Some(name), None) => subscription.durable(&name),
-        (None, Some(name)) => subscription.group(&name),
-        (None, None) => subscription,
-    };
-    if parameters.take_over {
-        subscription = subscription.take_over();
-    }
-    if let Some(count) = parameters.max_in_flight {
-        subscription = subscription.max_in_flight(count);
-    }
-    if let Some(milliseconds) = parameters.ack_wait_ms {
-        subscription = subscription.ack_wait_ms(milliseconds);
-    }
-    if let Some(count) = parameters.max_deliveries {
-        subscription = subscription.max_deliveries(count);
-    }
-    let upstream = gateway.engine.subscribe(caller, subscription).await?;
+    let upstream = gateway.engine.subscribe(caller, wanted.subscription()?).await?;
     let session = upstream.session();
     let stream = session.stream().map_or_else(|| wanted.stream().to_owned(), str::to_owned);
     let greeting =

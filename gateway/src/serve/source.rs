@@ -3,6 +3,7 @@
 use axum::body::Bytes;
 use axum::http::StatusCode;
 use eventstream_client::{Class, Delivery, Position, Start, Subscription};
+use serde::Deserialize;
 
 use super::engine::feeds::{Listener, Topics};
 use super::engine::upstream::Upstream;
@@ -76,20 +77,31 @@ impl Source {
     }
 }
 
-/// The options common to all kinds of subscription.
+/// The options of a subscription, under the names of the WebSocket's query parameters.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SubscriptionOptions {
     pub filter: String,
-    /// The `where` filter.
+    #[serde(rename = "where")]
     pub payload_filter: Option<String>,
     pub start: Option<String>,
     pub stream: Option<String>,
     pub classes: Option<String>,
+    pub durable: Option<String>,
+    pub group: Option<String>,
+    #[serde(default)]
+    pub take_over: bool,
+    pub max_in_flight: Option<u32>,
+    pub ack_wait_ms: Option<u32>,
+    pub max_deliveries: Option<u32>,
 }
 
 impl SubscriptionOptions {
-    /// Returns whether the subscription reads from the log.
-    pub fn is_logged(&self) -> bool {
-        self.stream.is_some() || self.start.as_deref().is_some_and(|start| start != "live")
+    /// Returns whether a feed can serve the subscription, because it only selects live events.
+    pub fn is_shareable(&self) -> bool {
+        let is_logged = self.stream.is_some() || self.start.as_deref().is_some_and(|start| start != "live");
+        let is_kept = self.durable.is_some() || self.group.is_some() || self.take_over;
+        !is_logged && !is_kept && self.max_in_flight.or(self.ack_wait_ms).or(self.max_deliveries).is_none()
     }
 
     /// Returns the stream that a position refers to.
@@ -137,8 +149,29 @@ impl SubscriptionOptions {
     pub fn subscription(&self) -> Result<Subscription, Problem> {
         let start = self.start()?;
         let has_one_stream = self.stream.is_some() || matches!(start, Start::At(_));
-        let subscription = self.topics()?.subscription().start(start);
-        Ok(if has_one_stream { subscription.stream(self.stream()) } else { subscription })
+        let mut subscription = self.topics()?.subscription().start(start);
+        if has_one_stream {
+            subscription = subscription.stream(self.stream());
+        }
+        subscription = match (&self.durable, &self.group) {
+            (Some(_), Some(_)) => return Err(Problem::invalid("durable and group are mutually exclusive")),
+            (Some(name), None) => subscription.durable(name),
+            (None, Some(name)) => subscription.group(name),
+            (None, None) => subscription,
+        };
+        if self.take_over {
+            subscription = subscription.take_over();
+        }
+        if let Some(count) = self.max_in_flight {
+            subscription = subscription.max_in_flight(count);
+        }
+        if let Some(milliseconds) = self.ack_wait_ms {
+            subscription = subscription.ack_wait_ms(milliseconds);
+        }
+        if let Some(count) = self.max_deliveries {
+            subscription = subscription.max_deliveries(count);
+        }
+        Ok(subscription)
     }
 }
 
@@ -161,13 +194,7 @@ mod tests {
     #[test]
     fn starts_are_words_positions_or_times() {
         let start = |text: &str| {
-            let wanted = SubscriptionOptions {
-                filter: "a".into(),
-                payload_filter: None,
-                start: Some(text.into()),
-                stream: None,
-                classes: None,
-            };
+            let wanted = SubscriptionOptions { start: Some(text.into()), ..SubscriptionOptions::default() };
             wanted.start().map_err(|problem| problem.message)
         };
         assert_eq!(start("3:17"), Ok(Start::At(Position { stream: STREAM.into(), epoch: 3, offset: 17 })));
