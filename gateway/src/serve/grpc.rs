@@ -31,7 +31,6 @@ use super::caller::Caller;
 use super::engine;
 use super::engine::upstream::Upstream;
 use super::lines;
-use super::memory::Share;
 use super::messages::{Messages, Reader};
 use super::problem::Problem;
 use super::source::SubscriptionOptions;
@@ -174,7 +173,7 @@ impl EventStream for Service {
                 let is_over = submitted.is_err();
                 // Spawn a task so that the events keep their in-flight permits until they are acked, even if the caller
                 // cancels.
-                let answer = tokio::spawn(async move { submitted?.answers().await });
+                let answer = tokio::spawn(async move { submitted?.await });
                 if answers.send(answer).await.is_err() || is_over {
                     return;
                 }
@@ -231,12 +230,6 @@ impl EventStream for Service {
     }
 }
 
-/// The submitted events of one request, and their memory reservation.
-struct Submitted {
-    submission: engine::Submission,
-    _share: Share,
-}
-
 /// Counts the events in a request without decoding it. An empty event is two bytes on the wire, but fifty times that
 /// size when decoded.
 fn count_events(mut bytes: &[u8]) -> usize {
@@ -252,11 +245,12 @@ fn count_events(mut bytes: &[u8]) -> usize {
     count
 }
 
+/// Submits the events of a request. Returns a future with the response, which holds the request's memory reservation.
 async fn submit(
     gateway: &Gateway,
     caller: &Caller,
     BufferedBody { bytes, share }: BufferedBody,
-) -> Result<Submitted, Status> {
+) -> Result<impl Future<Output = Answers> + use<>, Status> {
     let (limits, count) = (&gateway.limits, count_events(&bytes));
     let events = if count > limits.events { Vec::new() } else { decode::<PublishRequest>(bytes)?.events };
     if events.is_empty() {
@@ -287,14 +281,11 @@ async fn submit(
     });
     let read = read.collect::<Result<Vec<NewEvent<'_>>, Problem>>()?;
     let messages: Vec<Message<'_>> = read.iter().map(NewEvent::message).collect();
-    Ok(Submitted { submission: gateway.engine.submit(caller, &messages).await?, _share: share })
-}
-
-impl Submitted {
-    async fn answers(self) -> Answers {
-        let outcomes = self.submission.outcomes().await?;
-        Ok(PublishResponse { answers: outcomes.into_iter().map(answer).collect() })
-    }
+    let outcomes = gateway.engine.submit(caller, &messages).await?;
+    Ok(async move {
+        let _share = share;
+        Ok(PublishResponse { answers: outcomes.await?.into_iter().map(answer).collect() })
+    })
 }
 
 fn answer(outcome: engine::Outcome) -> Answer {

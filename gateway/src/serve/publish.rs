@@ -94,7 +94,7 @@ pub async fn event(
     let outcomes = finish(async move {
         let _share = held.share;
         let event = NewEvent { topic: topic.into(), payload: Cow::Borrowed(&held.bytes), priority, id };
-        engine.submit(&caller, &[event.message()]).await?.outcomes().await
+        engine.submit(&caller, &[event.message()]).await?.await
     });
     let Some(acknowledgement) = outcomes.await?.pop().transpose()? else { return Err(Error::Closed.into()) };
     let status = match (acknowledgement.status, acknowledgement.reason.as_deref()) {
@@ -132,7 +132,7 @@ pub async fn lines(
         let _share = held.share;
         let events = lines::parse(&held.bytes, &limits)?;
         let messages: Vec<Message<'_>> = events.iter().map(NewEvent::message).collect();
-        engine.submit(&caller, &messages).await?.outcomes().await
+        engine.submit(&caller, &messages).await?.await
     });
     let outcomes = outcomes.await?;
     let ok = outcomes.iter().flatten().filter(|acknowledgement| acknowledgement.is_ok()).count();

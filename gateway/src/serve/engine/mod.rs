@@ -29,9 +29,9 @@ use self::attempts::Attempts;
 use self::connector::Connector;
 use self::feeds::Feeds;
 use self::peers::{Intent, Peers};
-use self::publishers::{Publishers, Submitted};
+use self::publishers::Publishers;
 use self::upstream::Upstream;
-use super::caller::{Caller, Token};
+use super::caller::Caller;
 use super::problem::Problem;
 use crate::config::EngineAddress;
 
@@ -73,12 +73,31 @@ impl Engine {
         self.peers.admit(&self.connector, caller, Intent::Read).await
     }
 
-    /// Submits events to the engine, preserving the order of calls.
-    pub async fn submit(&self, caller: &Caller, events: &[Message<'_>]) -> Result<Submission, Problem> {
+    /// Submits events to the engine, preserving the order of calls. Returns a future with the outcome of each event,
+    /// or with an error if all events failed for the same reason.
+    pub async fn submit(
+        &self,
+        caller: &Caller,
+        events: &[Message<'_>],
+    ) -> Result<impl Future<Output = Result<Vec<Outcome>, Problem>> + use<>, Problem> {
         // The token may have been revoked while the body was being read.
         self.authenticate(caller).await?;
-        let submitted = self.publishers.submit(caller.token.as_ref(), events).await?;
-        Ok(Submission { attempts: self.attempts.clone(), token: caller.token.clone(), submitted })
+        let outcomes = self.publishers.submit(caller.token.as_ref(), events).await?;
+        let attempts = self.attempts.clone();
+        let token = caller.token.clone();
+        Ok(async move {
+            let outcomes = outcomes.await;
+            let mut errors = outcomes.iter().filter_map(|outcome| outcome.as_ref().err());
+            if let Some(refusal) = errors.find(|error| matches!(error, Error::AccessRefused { .. })) {
+                attempts.note(&token, &refusal.clone().into());
+            }
+            match &outcomes[..] {
+                [Err(error), rest @ ..] if rest.iter().all(|other| other.as_ref() == Err(error)) => {
+                    Err(error.clone().into())
+                }
+                _ => Ok(outcomes),
+            }
+        })
     }
 
     /// Subscribes over a dedicated connection. Tries each cluster node in turn, because only one node may be able to
@@ -106,29 +125,5 @@ impl Engine {
     pub fn clean_up(&self) {
         self.publishers.clean_up();
         self.attempts.clean_up();
-    }
-}
-
-/// The events of one request, submitted to the engine and awaiting their acks.
-pub struct Submission {
-    attempts: Arc<Attempts>,
-    token: Option<Token>,
-    submitted: Submitted,
-}
-
-impl Submission {
-    /// Waits for the outcome of each event. Returns an error if all events failed for the same reason.
-    pub async fn outcomes(self) -> Result<Vec<Outcome>, Problem> {
-        let outcomes = self.submitted.outcomes().await;
-        if let Some(Err(refusal)) = outcomes.iter().find(|outcome| matches!(outcome, Err(Error::AccessRefused { .. })))
-        {
-            self.attempts.note(&self.token, &refusal.clone().into());
-        }
-        match &outcomes[..] {
-            [Err(error), rest @ ..] if rest.iter().all(|other| other.as_ref() == Err(error)) => {
-                Err(error.clone().into())
-            }
-            _ => Ok(outcomes),
-        }
     }
 }

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use eventstream_client::{Error, Message, Options, Publisher, Receipt};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use eventstream_client::{Error, Message, Options, Publisher};
+use tokio::sync::Semaphore;
 
 use super::Outcome;
 use crate::config::{EngineAddress, Limits};
@@ -50,30 +50,6 @@ impl PooledPublisher {
     }
 }
 
-/// Events that have been submitted to the engine.
-pub struct Submitted {
-    receipts: Vec<Result<Receipt, Error>>,
-    _permits: OwnedSemaphorePermit,
-    _shared: Arc<PooledPublisher>,
-}
-
-impl Submitted {
-    /// Waits for the outcome of each event. Poll this future to completion, because it holds the events' in-flight
-    /// permits.
-    pub async fn outcomes(self) -> Vec<Outcome> {
-        let mut outcomes = Vec::with_capacity(self.receipts.len());
-        // Await the last receipt first. By the time it completes most others have too, so the task is woken only once.
-        for receipt in self.receipts.into_iter().rev() {
-            outcomes.push(match receipt {
-                Ok(receipt) => receipt.await,
-                Err(error) => Err(error),
-            });
-        }
-        outcomes.reverse();
-        outcomes
-    }
-}
-
 impl Drop for PooledPublisher {
     fn drop(&mut self) {
         // Drop the publisher on another thread. It joins its threads, and one of them may be blocked connecting.
@@ -87,14 +63,31 @@ impl Publishers {
         Self { engine, open: Mutex::default() }
     }
 
-    /// Submits events to the engine, preserving the order of calls.
-    pub async fn submit(&self, token: Option<&Token>, events: &[Message<'_>]) -> Result<Submitted, Problem> {
+    /// Submits events to the engine, preserving the order of calls. Returns a future with the outcome of each event.
+    /// Poll it to completion, because it holds the events' in-flight permits.
+    pub async fn submit(
+        &self,
+        token: Option<&Token>,
+        events: &[Message<'_>],
+    ) -> Result<impl Future<Output = Vec<Outcome>> + use<>, Problem> {
         let shared = self.of(token)?;
         let permits = shared.permits.clone().acquire_many_owned(events.len() as u32).await;
         let permits = permits.map_err(|_| Problem::from(Error::Closed))?;
         let publisher = shared.publisher.as_ref().ok_or(Error::Closed)?;
-        let receipts = events.iter().map(|event| publisher.publish(*event)).collect();
-        Ok(Submitted { receipts, _permits: permits, _shared: shared })
+        let receipts: Vec<_> = events.iter().map(|event| publisher.publish(*event)).collect();
+        Ok(async move {
+            let _held = (permits, shared);
+            let mut outcomes = Vec::with_capacity(receipts.len());
+            // Await the last receipt first. By then most others are complete too, so the task is woken only once.
+            for receipt in receipts.into_iter().rev() {
+                outcomes.push(match receipt {
+                    Ok(receipt) => receipt.await,
+                    Err(error) => Err(error),
+                });
+            }
+            outcomes.reverse();
+            outcomes
+        })
     }
 
     fn of(&self, token: Option<&Token>) -> Result<Arc<PooledPublisher>, Problem> {
