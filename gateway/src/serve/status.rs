@@ -50,7 +50,7 @@ pub async fn serve(address: SocketAddr, gateway: Arc<Gateway>) -> String {
 
 /// Reports ready if any engine node responds.
 async fn readiness(State(gateway): State<Arc<Gateway>>) -> (StatusCode, String) {
-    match gateway.engine.probe().await {
+    match gateway.engine.connector.probe().await {
         Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
         Err(problems) => (StatusCode::SERVICE_UNAVAILABLE, problems),
     }

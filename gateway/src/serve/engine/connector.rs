@@ -18,6 +18,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::config::EngineAddress;
 use crate::serve::caller::Token;
+use crate::serve::problem::Problem;
 use crate::serve::watched::Watched;
 
 /// Timeout for checking a token at one address, including the connection.
@@ -81,6 +82,21 @@ impl Connector {
         Err(last)
     }
 
+    /// Makes an attempt at each node in turn, until one is reachable.
+    pub async fn first_reachable<'a, T, F>(&'a self, attempt: impl Fn(&'a Node) -> F) -> Result<T, Problem>
+    where
+        F: Future<Output = Result<T, Problem>>,
+    {
+        let mut last = Problem::invalid("no engine address is configured");
+        for node in &self.nodes {
+            match attempt(node).await {
+                Err(problem) if problem.is_unreachable() => last = problem,
+                result => return result,
+            }
+        }
+        Err(last)
+    }
+
     /// Sends `$esc/caller` to all nodes concurrently, and returns the first response.
     pub async fn judge_caller(&self, question: &str) -> Result<CallerVerdict, Error> {
         let ask = async |node: &Node| {
@@ -91,7 +107,7 @@ impl Connector {
     }
 
     /// Sends a greeting to all nodes concurrently, and waits for the first response. A successful connection is not
-    /// enough, because the kernel accepts connections even for a frozen process.
+    /// enough, because the kernel accepts connections even for a frozen process. The error has one line for each node.
     pub async fn probe(&self) -> Result<(), String> {
         let mut probes: FuturesUnordered<_> = self.nodes.iter().map(Node::probe).collect();
         let mut problems = String::new();

@@ -16,6 +16,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::broadcast::{Receiver, Sender};
 
 use super::Engine;
+use super::peers::Intent;
 use super::upstream::Upstream;
 use crate::serve::caller::{Caller, Token};
 use crate::serve::problem::Problem;
@@ -89,7 +90,7 @@ impl Feeds {
 impl Engine {
     /// Joins the feed for these topics, starting it if necessary.
     pub async fn listen(self: &Arc<Self>, caller: &Caller, topics: Topics) -> Result<Listener, Problem> {
-        self.admit_reader(caller).await?;
+        self.admit(caller, Intent::Read).await?;
         let key = (caller.token.clone(), topics);
         loop {
             let cell = lock(&self.feeds.0).entry(key.clone()).or_default().clone();

@@ -39,8 +39,8 @@ pub struct Engine {
     attempts: Arc<Attempts>,
     peers: Peers,
     publishers: Publishers,
-    connector: Arc<Connector>,
-    pub feeds: Feeds,
+    pub connector: Arc<Connector>,
+    feeds: Feeds,
 }
 
 pub type Outcome = Result<Acknowledgement, Error>;
@@ -65,12 +65,7 @@ impl Engine {
     /// Checks whether the engine accepts this caller. Only the first request with a given token waits for the engine.
     pub async fn authenticate(&self, caller: &Caller) -> Result<(), Problem> {
         self.attempts.authenticate(caller).await?;
-        self.peers.admit(&self.connector, caller, Intent::Publish).await
-    }
-
-    /// Checks what only the gateway can check about a reader. The engine enforces the permissions of a token itself.
-    async fn admit_reader(&self, caller: &Caller) -> Result<(), Problem> {
-        self.peers.admit(&self.connector, caller, Intent::Read).await
+        self.admit(caller, Intent::Publish).await
     }
 
     /// Submits events to the engine, preserving the order of calls. Returns a future with the outcome of each event,
@@ -103,22 +98,11 @@ impl Engine {
     /// Subscribes over a dedicated connection. Tries each cluster node in turn, because only one node may be able to
     /// serve the subscription.
     pub async fn subscribe(&self, caller: &Caller, subscription: Subscription) -> Result<Upstream, Problem> {
-        self.admit_reader(caller).await?;
-        let mut last = Problem::invalid("no engine address is configured");
-        let nodes = &self.connector.nodes;
-        for node in nodes {
-            match Upstream::subscribe(node, &self.attempts, &caller.token, subscription.clone(), nodes.len() > 1).await
-            {
-                Err(problem) if problem.is_unreachable() => last = problem,
-                result => return result,
-            }
-        }
-        Err(last)
-    }
-
-    /// Checks that some node responds to a greeting. The error has one line for each node.
-    pub async fn probe(&self) -> Result<(), String> {
-        self.connector.probe().await
+        self.admit(caller, Intent::Read).await?;
+        let can_fail_over = self.connector.nodes.len() > 1;
+        let subscribe =
+            |node| Upstream::subscribe(node, &self.attempts, &caller.token, subscription.clone(), can_fail_over);
+        self.connector.first_reachable(subscribe).await
     }
 
     /// Closes idle connections and evicts expired tokens.

@@ -15,7 +15,8 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::connector::{CHECK_TIMEOUT, CallerVerdict, Connector};
+use super::Engine;
+use super::connector::{CHECK_TIMEOUT, CallerVerdict};
 use super::publishers::GIVE_UP_AFTER;
 use crate::serve::caller::{Caller, Peer};
 use crate::serve::problem::Problem;
@@ -49,28 +50,31 @@ impl Peers {
     fn is_open(&self) -> bool {
         lock(&self.open_at).is_some_and(|at| at.elapsed() < VERDICT_TTL)
     }
+}
 
-    pub async fn admit(&self, connector: &Connector, caller: &Caller, intent: Intent) -> Result<(), Problem> {
+impl Engine {
+    /// Checks what only the gateway can check about a caller. The engine enforces the permissions of a token itself.
+    pub(super) async fn admit(&self, caller: &Caller, intent: Intent) -> Result<(), Problem> {
         let Peer { client, server } = caller.peer;
         let is_local = client.ip().to_canonical().is_loopback() && !caller.is_proxied;
-        if (intent == Intent::Publish && is_local) || self.is_open() {
+        if (intent == Intent::Publish && is_local) || self.peers.is_open() {
             return Ok(());
         }
         let started = Instant::now();
         let ask = async {
-            let _turn = self.questions.acquire().await;
-            if self.is_open() {
+            let _turn = self.peers.questions.acquire().await;
+            if self.peers.is_open() {
                 return Ok(CallerVerdict::Admitted);
             }
             let reads = intent == Intent::Read;
             let question = json!({"client": client, "server": server, "proxied": caller.is_proxied, "reads": reads});
             let verdict = loop {
-                match connector.judge_caller(&question.to_string()).await {
+                match self.connector.judge_caller(&question.to_string()).await {
                     Err(_) if !reads && started.elapsed() < GIVE_UP_AFTER => sleep(RETRY_INTERVAL).await,
                     verdict => break verdict?,
                 }
             };
-            *lock(&self.open_at) = matches!(verdict, CallerVerdict::AnyCaller).then(Instant::now);
+            *lock(&self.peers.open_at) = matches!(verdict, CallerVerdict::AnyCaller).then(Instant::now);
             Ok(verdict)
         };
         let late = |_| Err(Error::Socket(format!("no response within {CHECK_TIMEOUT:?}")));

@@ -8,6 +8,7 @@ use tokio::time::timeout;
 
 use super::Engine;
 use super::connector::{Node, Stream, explained};
+use super::peers::Intent;
 use crate::serve::caller::{Caller, Token};
 use crate::serve::problem::Problem;
 
@@ -28,18 +29,9 @@ fn unreachable(reason: impl std::fmt::Display) -> Problem {
 impl Engine {
     /// Starts a search on the first node that responds. Returns it with its first item.
     pub async fn search(&self, caller: &Caller, search: &Search) -> Result<(RunningSearch, SearchItem), Problem> {
-        self.admit_reader(caller).await?;
-        let mut last = Err(Problem::invalid("no engine address is configured"));
-        for node in &self.connector.nodes {
-            match self.search_at(node, &caller.token, search).await {
-                Err(problem) if problem.is_unreachable() => last = Err(problem),
-                result => {
-                    last = result;
-                    break;
-                }
-            }
-        }
-        last.inspect_err(|problem| self.attempts.note(&caller.token, problem))
+        self.admit(caller, Intent::Read).await?;
+        let started = self.connector.first_reachable(|node| self.search_at(node, &caller.token, search)).await;
+        started.inspect_err(|problem| self.attempts.note(&caller.token, problem))
     }
 
     async fn search_at(
