@@ -9,7 +9,9 @@ use axum::http::{HeaderMap, HeaderName, StatusCode};
 use flate2::write::MultiGzDecoder;
 use http_body_util::BodyExt as _;
 
-use super::memory::{Allowance, Share};
+use super::Gateway;
+use super::caller::Caller;
+use super::memory::Share;
 use super::problem::Problem;
 
 /// Timeout for receiving a body or a message, measured from its first byte.
@@ -175,31 +177,25 @@ pub async fn next_piece(body: &mut Body) -> Result<Option<Bytes>, Problem> {
     Ok(None)
 }
 
-/// An HTTP request body whose headers have been validated. It has not been read yet, and `100 Continue` has not been
-/// sent.
-pub struct UnreadBody {
-    body: Body,
-    limit: Limit,
-    encoding: Encoding,
-}
-
-impl UnreadBody {
-    pub fn check(headers: &HeaderMap, body: Body, limit: Limit) -> Result<Self, Problem> {
+impl Gateway {
+    /// Reads an HTTP request body. `100 Continue` is sent only once the headers are valid and the caller is accepted.
+    pub async fn read_body(
+        &self,
+        caller: &Caller,
+        headers: &HeaderMap,
+        mut body: Body,
+        limit: Limit,
+    ) -> Result<BufferedBody, Problem> {
         let encoding = Encoding::of(headers, &CONTENT_ENCODING)?;
         limit.check(body.size_hint().lower(), encoding)?;
-        Ok(Self { body, limit, encoding })
-    }
-
-    pub async fn read(mut self, memory: Allowance) -> Result<BufferedBody, Problem> {
+        self.engine.authenticate(caller).await?;
         let read = async {
-            let mut collector = Collector::new(Share::new(memory, 0), self.limit, self.encoding);
-            while let Some(bytes) = next_piece(&mut self.body).await? {
+            let mut collector = Collector::new(Share::new(self.memory.of(caller), 0), limit, encoding);
+            while let Some(bytes) = next_piece(&mut body).await? {
                 collector.push(bytes)?;
             }
             collector.finish()
         };
-        tokio::time::timeout(BODY_TIMEOUT, read)
-            .await
-            .unwrap_or_else(|_| Err(Problem::too_slow("the body", BODY_TIMEOUT)))
+        tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(|_| Problem::too_slow("the body", BODY_TIMEOUT))?
     }
 }

@@ -15,7 +15,7 @@ use eventstream_json::{Id, NewEvent, parse_priority};
 use serde::{Deserialize, Serialize};
 
 use super::Gateway;
-use super::body::{Limit, UnreadBody};
+use super::body::Limit;
 use super::caller::Caller;
 use super::engine::Outcome;
 use super::lines;
@@ -87,14 +87,12 @@ pub async fn event(
     let topic = parameters.topic;
     let empty = NewEvent { topic: Cow::Borrowed(&topic), payload: Cow::Borrowed(b""), priority, id };
     lines::check(&empty, &gateway.limits)?;
-    let body = UnreadBody::check(&headers, body, Limit("limits.payload_bytes", gateway.limits.payload_bytes))?;
-    gateway.engine.authenticate(&caller).await?;
-    let held = body.read(gateway.memory.of(&caller)).await?;
-    let engine = gateway.engine.clone();
+    let limit = Limit("limits.payload_bytes", gateway.limits.payload_bytes);
+    let held = gateway.read_body(&caller, &headers, body, limit).await?;
     let outcomes = finish(async move {
         let _share = held.share;
         let event = NewEvent { topic: topic.into(), payload: Cow::Borrowed(&held.bytes), priority, id };
-        engine.submit(&caller, &[event.message()]).await?.await
+        gateway.engine.submit(&caller, &[event.message()]).await?.await
     });
     let Some(acknowledgement) = outcomes.await?.pop().transpose()? else { return Err(Error::Closed.into()) };
     let status = match (acknowledgement.status, acknowledgement.reason.as_deref()) {
@@ -123,16 +121,13 @@ pub async fn lines(
     body: Body,
 ) -> Result<Response, Problem> {
     parameters.iter().try_for_each(|(name, _)| check_not_event_key(name))?;
-    let limits = gateway.limits;
-    let body = UnreadBody::check(&headers, body, Limit("limits.body_bytes", limits.body_bytes))?;
-    gateway.engine.authenticate(&caller).await?;
-    let held = body.read(gateway.memory.of(&caller)).await?;
-    let engine = gateway.engine.clone();
+    let held =
+        gateway.read_body(&caller, &headers, body, Limit("limits.body_bytes", gateway.limits.body_bytes)).await?;
     let outcomes = finish(async move {
         let _share = held.share;
-        let events = lines::parse(&held.bytes, &limits)?;
+        let events = lines::parse(&held.bytes, &gateway.limits)?;
         let messages: Vec<Message<'_>> = events.iter().map(NewEvent::message).collect();
-        engine.submit(&caller, &messages).await?.await
+        gateway.engine.submit(&caller, &messages).await?.await
     });
     let outcomes = outcomes.await?;
     let ok = outcomes.iter().flatten().filter(|acknowledgement| acknowledgement.is_ok()).count();

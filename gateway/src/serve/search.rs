@@ -20,7 +20,7 @@ use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Gateway;
-use super::body::{Limit, UnreadBody};
+use super::body::Limit;
 use super::caller::Caller;
 use super::engine::searches::RunningSearch;
 use super::events::NO_BUFFERING;
@@ -126,9 +126,8 @@ pub async fn by_body(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
-    let body = UnreadBody::check(&headers, body, Limit("limits.body_bytes", gateway.limits.body_bytes))?;
-    gateway.engine.authenticate(&caller).await?;
-    let body = body.read(gateway.memory.of(&caller)).await?;
+    let body =
+        gateway.read_body(&caller, &headers, body, Limit("limits.body_bytes", gateway.limits.body_bytes)).await?;
     let search = serde_json::from_slice(&body.bytes)
         .map_err(|error| Problem::invalid(format!("the body is not a search: {error}")))?;
     respond(gateway, &caller, &search, format).await
