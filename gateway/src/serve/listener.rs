@@ -19,6 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tower::Service as _;
 
+use super::Gateway;
 use super::caller::Peer;
 use super::connection::{Connection, Socket};
 use super::engine::connector::Stream;
@@ -43,14 +44,6 @@ const LINGER: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
 const TERMS: Terms<'_> = Terms::server("the gateway", "the client", "listen.tls", "listen.tls.cert_file");
 
-pub struct Server {
-    pub listener: TcpListener,
-    pub tls: Option<Arc<Tls>>,
-    pub router: Router,
-    pub connection_slots: Arc<Semaphore>,
-    pub connections_max: usize,
-}
-
 /// Raises the soft limit on open files to fit `connections`. On many systems it defaults to 1024.
 pub fn raise_file_limit(connections: u64) {
     let wanted = connections + OTHER_FILES;
@@ -67,60 +60,59 @@ pub async fn stopped(mut is_stopping: watch::Receiver<bool>) {
     let _ = is_stopping.wait_for(|is_stopping| *is_stopping).await;
 }
 
-impl Server {
-    /// Accepts connections until shutdown, then waits for in-flight requests to finish.
-    pub async fn serve(self, is_stopping: watch::Receiver<bool>) {
-        let (permits, lingering) = (self.connection_slots, Arc::new(Semaphore::new(LINGERING_MAX)));
-        let builder = Arc::new(builder());
-        let mut has_failed = false;
-        loop {
-            let accepted = tokio::select! {
-                accepted = self.listener.accept() => accepted,
-                () = stopped(is_stopping.clone()) => break,
-            };
-            let (stream, address) = match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    if !std::mem::replace(&mut has_failed, true) {
-                        tracing::warn!(%error, "cannot accept connections; new clients will wait until this is resolved");
-                    }
-                    tokio::time::sleep(PAUSE).await;
-                    continue;
+/// Accepts connections until shutdown, then waits for in-flight requests to finish.
+pub async fn serve(listener: TcpListener, tls: Option<Arc<Tls>>, router: Router, gateway: Arc<Gateway>) {
+    let lingering = Arc::new(Semaphore::new(LINGERING_MAX));
+    let builder = Arc::new(builder());
+    let mut has_failed = false;
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            () = gateway.stopped() => break,
+        };
+        let (stream, address) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                if !std::mem::replace(&mut has_failed, true) {
+                    tracing::warn!(%error, "cannot accept connections; new clients will wait until this is resolved");
                 }
-            };
-            let Ok(slot) = permits.clone().try_acquire_owned() else {
-                tracing::debug!(%address, "refused a connection: the connection limit \
-                    (limits.connections) has been reached");
-                if self.tls.is_none() {
-                    refuse(stream, &lingering);
-                }
+                tokio::time::sleep(PAUSE).await;
                 continue;
-            };
-            let (router, builder) = (self.router.clone(), builder.clone());
-            let tls = self.tls.as_ref().map(|tls| tls.acceptor());
-            let is_stopping = is_stopping.clone();
-            tokio::spawn(async move {
-                let connection = Connection::new(slot);
-                let served = async {
-                    let peer = Peer { client: address, server: stream.local_addr()? };
-                    let stream = Watched::new(stream)?;
-                    let stream: Box<dyn Stream> = match tls {
-                        Some(tls) => Box::new(tokio::time::timeout(HEADER_TIMEOUT, tls.accept(stream)).await??),
-                        None => Box::new(stream),
-                    };
-                    serve_connection(&builder, stream, (peer, connection), router, is_stopping).await;
-                    Ok::<_, io::Error>(())
+            }
+        };
+        let Ok(slot) = gateway.connection_slots.clone().try_acquire_owned() else {
+            tracing::debug!(%address, "refused a connection: the connection limit \
+                (limits.connections) has been reached");
+            if tls.is_none() {
+                refuse(stream, &lingering);
+            }
+            continue;
+        };
+        let router = router.clone();
+        let builder = builder.clone();
+        let tls = tls.as_ref().map(|tls| tls.acceptor());
+        let is_stopping = gateway.is_stopping.clone();
+        tokio::spawn(async move {
+            let connection = Connection::new(slot);
+            let served = async {
+                let peer = Peer { client: address, server: stream.local_addr()? };
+                let stream = Watched::new(stream)?;
+                let stream: Box<dyn Stream> = match tls {
+                    Some(tls) => Box::new(tokio::time::timeout(HEADER_TIMEOUT, tls.accept(stream)).await??),
+                    None => Box::new(stream),
                 };
-                if let Err(error) = served.await {
-                    let error = TERMS.explain_cause(&error).unwrap_or_else(|| error.to_string());
-                    tracing::debug!(%address, %error, "a client connection failed");
-                }
-            });
-        }
-        drop(self.listener);
-        // Acquiring every permit waits until all connections have closed.
-        let _ = permits.acquire_many(self.connections_max as u32).await;
+                serve_connection(&builder, stream, (peer, connection), router, is_stopping).await;
+                Ok::<_, io::Error>(())
+            };
+            if let Err(error) = served.await {
+                let error = TERMS.explain_cause(&error).unwrap_or_else(|| error.to_string());
+                tracing::debug!(%address, %error, "a client connection failed");
+            }
+        });
     }
+    drop(listener);
+    // Acquiring every permit waits until all connections have closed.
+    let _ = gateway.connection_slots.acquire_many(gateway.limits.connections as u32).await;
 }
 
 fn builder() -> Builder<TokioExecutor> {

@@ -68,7 +68,6 @@ use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use self::engine::Engine;
-use self::listener::Server;
 use self::memory::Memory;
 use self::problem::Problem;
 #[cfg(test)]
@@ -141,22 +140,14 @@ pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>
         connection_slots: Arc::new(Semaphore::new(limits.connections)),
         subscriptions: Arc::new(Semaphore::new(limits.connections)),
         responses: ResponseCounts::default(),
-        is_stopping: is_stopping.clone(),
+        is_stopping,
     });
     let scheme = if tls.is_some() { "https" } else { "http" };
     let bound = match status {
         Some(status) => status::serve(status.address, gateway.clone()).await,
         None => String::new(),
     };
-    let connection_slots = gateway.connection_slots.clone();
-    let listening = Server {
-        listener,
-        tls: tls.clone(),
-        router: router(gateway.clone()).await?,
-        connection_slots,
-        connections_max: limits.connections,
-    };
-    let serving = tokio::spawn(listening.serve(is_stopping));
+    let serving = tokio::spawn(listener::serve(listener, tls.clone(), router(gateway.clone()).await?, gateway.clone()));
     println!("READY {scheme}://{address}{bound}");
     crate::notify_supervisor(&[sd_notify::NotifyState::Ready]);
     let mut cleanups = tokio::time::interval(CLEANUP_INTERVAL);
