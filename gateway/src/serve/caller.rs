@@ -1,7 +1,7 @@
 //! Identifies the caller of a request. The caller's token is forwarded to the engine unchanged.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
@@ -59,10 +59,6 @@ impl Caller {
         let peer: Peer = extensions.get().copied().unwrap_or_default();
         let is_proxied = host::is_proxied(host_of(headers, uri), peer.server.ip(), |name| headers.contains_key(name));
         Ok(Self { token: token_of(headers)?.map(|text| Token(text.into())), peer, is_proxied })
-    }
-
-    pub fn address(&self) -> IpAddr {
-        self.peer.client.ip()
     }
 }
 

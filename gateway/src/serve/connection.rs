@@ -109,14 +109,8 @@ impl Connection {
 
 /// A client socket, wrapping the TLS stream if there is one.
 pub struct Socket {
-    stream: Box<dyn Stream>,
-    connection: Arc<Connection>,
-}
-
-impl Socket {
-    pub fn new(stream: Box<dyn Stream>, connection: Arc<Connection>) -> Self {
-        Self { stream, connection }
-    }
+    pub stream: Box<dyn Stream>,
+    pub connection: Arc<Connection>,
 }
 
 impl Drop for Socket {

@@ -12,7 +12,7 @@ use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName};
 use axum::response::{IntoResponse as _, Response};
-use eventstream_client::{Position, Start};
+use eventstream_client::{Delivery, Position, Start};
 use futures_util::stream;
 use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;
@@ -132,7 +132,7 @@ async fn logged(
         }
     }
     if resumed.as_ref().is_ok_and(|upstream| upstream.session().starts().iter().any(|stream| stream.is_truncated)) {
-        text::append_truncated(first);
+        text::append(first, &Delivery::Reconnected { is_truncated: true });
     }
     resumed
 }

@@ -158,8 +158,8 @@ async fn serve_connection(
             Ok::<_, Infallible>(response)
         }
     });
-    let serving =
-        builder.serve_connection_with_upgrades(TokioIo::new(Socket::new(stream, connection.clone())), service);
+    let socket = Socket { stream, connection: connection.clone() };
+    let serving = builder.serve_connection_with_upgrades(TokioIo::new(socket), service);
     tokio::pin!(serving);
     // hyper has no timeout until it has detected the protocol, or for an HTTP/2 connection that only replies to pings.
     let silent = async {

@@ -54,22 +54,18 @@ struct Answers {
     events: Vec<Answer>,
 }
 
-impl From<Acknowledgement> for Answer {
-    fn from(acknowledgement: Acknowledgement) -> Self {
-        let Acknowledgement { id, status, reason, is_duplicate } = acknowledgement;
-        Self { status: status.as_str(), duplicate: is_duplicate, id: Some(Id(id)), reason }
-    }
-}
-
 impl From<Outcome> for Answer {
     fn from(outcome: Outcome) -> Self {
-        let error = match outcome {
-            Ok(acknowledgement) => return acknowledgement.into(),
-            Err(error) => error,
-        };
-        let is_refused = matches!(error, Error::PublishRefused { .. } | Error::Usage(_));
-        let status = if is_refused { "refused" } else { "unknown" };
-        Self { status, duplicate: false, id: None, reason: Some(Problem::from(error).message.into()) }
+        match outcome {
+            Ok(Acknowledgement { id, status, reason, is_duplicate }) => {
+                Self { status: status.as_str(), duplicate: is_duplicate, id: Some(Id(id)), reason }
+            }
+            Err(error) => {
+                let is_refused = matches!(error, Error::PublishRefused { .. } | Error::Usage(_));
+                let status = if is_refused { "refused" } else { "unknown" };
+                Self { status, duplicate: false, id: None, reason: Some(Problem::from(error).message.into()) }
+            }
+        }
     }
 }
 
@@ -109,7 +105,7 @@ pub async fn event(
         (Status::DeadLettered, _) => StatusCode::ACCEPTED,
         _ => StatusCode::OK,
     };
-    Ok((status, Json(Answer::from(acknowledgement))).into_response())
+    Ok((status, Json(Answer::from(Ok(acknowledgement)))).into_response())
 }
 
 /// Handles `POST /v1/events/lines`, which publishes one event per line of JSON.
@@ -144,7 +140,7 @@ pub async fn lines(
 fn check_not_event_key(name: &str) -> Result<(), Problem> {
     const KEYS: [&str; 5] = ["topic", "priority", "id", "payload", "payload_base64"];
     let lowercase = name.to_lowercase();
-    let Some(key) = KEYS.into_iter().find(|key| is_typo_of(lowercase.as_bytes(), key.as_bytes())) else {
+    let Some(key) = KEYS.into_iter().find(|key| is_typo_of(&lowercase, key)) else {
         return Ok(());
     };
     let message = format!("`{name}` has no effect on /v1/events/lines; set `{key}` on each event in the body instead");
@@ -153,14 +149,8 @@ fn check_not_event_key(name: &str) -> Result<(), Problem> {
 
 /// Returns whether `name` equals `key` or is a likely typo of it. For keys of at least four bytes, one edit or one
 /// transposition counts as a typo.
-fn is_typo_of(name: &[u8], key: &[u8]) -> bool {
-    let same = name.iter().zip(key).take_while(|(one, other)| one == other).count();
-    match (&name[same..], &key[same..]) {
-        ([], []) => true,
-        _ if key.len() < 4 => false,
-        ([a, b, name @ ..], [c, d, key @ ..]) if (a, b) == (d, c) && name == key => true,
-        (name, key) => name.get(1..) == Some(key) || key.get(1..) == Some(name) || name.get(1..) == key.get(1..),
-    }
+fn is_typo_of(name: &str, key: &str) -> bool {
+    name == key || (key.len() >= 4 && name.is_ascii() && strsim::osa_distance(name, key) == 1)
 }
 
 /// Runs `publishing` in a separate task, with a timeout. The task continues if the caller disconnects, so that

@@ -43,14 +43,6 @@ fn append_notice(out: &mut Vec<u8>, notice: &impl Serialize) {
     append_data(out, notice);
 }
 
-pub fn append_dropped(out: &mut Vec<u8>, count: u64) {
-    append_notice(out, &delivery_json(&Delivery::Dropped(count)));
-}
-
-pub fn append_truncated(out: &mut Vec<u8>) {
-    append_notice(out, &delivery_json(&Delivery::Reconnected { is_truncated: true }));
-}
-
 pub fn append_log_changed(out: &mut Vec<u8>) {
     append_notice(out, &json!({"reconnected": {"truncated": false, "log_changed": true}}));
 }

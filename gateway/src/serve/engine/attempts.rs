@@ -147,7 +147,7 @@ impl Attempts {
         if caller.token.is_none() {
             return Step::Await(self.start(state, None, Budget::None));
         }
-        let own = Budget::First(network::of_host(caller.address()));
+        let own = Budget::First(network::of_host(caller.peer.client.ip()));
         let limits: [(&dyn Fn(Budget) -> bool, usize); 2] = [
             (&|budget| budget == own, FIRST_FAILURES_MAX_OF_ONE_NETWORK),
             (&|budget| matches!(budget, Budget::First(_)), FIRST_FAILURES_MAX),

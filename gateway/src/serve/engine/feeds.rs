@@ -206,7 +206,7 @@ impl Listener {
                 return Some(text.blocks);
             }
             let mut blocks = Vec::new();
-            text::append_dropped(&mut blocks, missing);
+            text::append(&mut blocks, &Delivery::Dropped(missing));
             blocks.extend_from_slice(&text.blocks);
             return Some(blocks.into());
         }
