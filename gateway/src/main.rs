@@ -84,6 +84,7 @@ use crate::bridge::Bridges;
 use crate::check::Findings;
 use crate::config::{Config, Log, LogFormat, ServeConfig};
 use crate::schema::SchemaOptions;
+use crate::sync::lock;
 
 /// Connects an EventStreamCore engine to other systems, and to clients that do not speak its protocol.
 #[derive(Parser)]
@@ -311,7 +312,7 @@ async fn run(
     steer: &mut dyn FnMut(&mut Bridges),
 ) -> Result<(), String> {
     let signalled = signalled(config.bridges.iter().any(|bridge| bridge.target.is_file()))?;
-    let address = config.status.as_ref().map(|status| status.address);
+    let status = config.status.clone();
     let routers = config.snmp.clone().map(snmp::start).transpose()?.unwrap_or_default();
     let (mut bridges, count) = (Bridges::default(), config.bridges.len());
     bridges.replace(config);
@@ -319,10 +320,10 @@ async fn run(
     if let Some(error) = &bridges.failure {
         return Err(format!("{}: {error}", path.display()));
     }
-    let bound = match address {
-        Some(address) => status::serve(address, bridges.statuses.clone(), move || routers.metrics()).await,
-        None => String::new(),
-    };
+    let statuses = bridges.statuses.clone();
+    let metrics = move || status::metrics(&lock(&statuses)) + &routers.metrics();
+    let statuses = bridges.statuses.clone();
+    let bound = status::port::listen(status, metrics, async move || status::readiness(&lock(&statuses))).await;
     if !is_child {
         println!("READY {count} bridges{bound}");
     }

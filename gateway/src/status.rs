@@ -3,14 +3,9 @@
 pub mod port;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use axum::Router;
-use axum::http::StatusCode;
-use axum::http::header::CONTENT_TYPE;
-use axum::routing::get;
 use eventstream_client::{Error, Handle, LogIds};
 use eventstream_text::prometheus::Family;
 use eventstream_text::throttle::Throttle;
@@ -282,26 +277,10 @@ impl Status {
     }
 }
 
-/// Serves `/metrics`, `/livez` and `/readyz`. Returns the end of the `READY` line.
-pub async fn serve(
-    address: SocketAddr,
-    statuses: Arc<Mutex<Vec<Arc<BridgeStatus>>>>,
-    other_metrics: impl Fn() -> String + Clone + Send + Sync + 'static,
-) -> String {
-    let asked = statuses.clone();
-    let metrics = move || async move {
-        (
-            [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
-            metrics(&lock(&asked)) + &other_metrics() + &crate::certificates::metrics(),
-        )
-    };
-    let readiness = move || async move {
-        let problems: String = lock(&statuses).iter().flat_map(|status| status.problems()).collect();
-        let is_ready = problems.is_empty();
-        if is_ready { (StatusCode::OK, "ready\n".to_owned()) } else { (StatusCode::SERVICE_UNAVAILABLE, problems) }
-    };
-    let router = Router::new().route("/metrics", get(metrics)).route("/readyz", get(readiness));
-    port::listen(address, router).await
+/// Fails with one line for each reason why a bridge is not ready.
+pub fn readiness(statuses: &[Arc<BridgeStatus>]) -> Result<(), String> {
+    let problems: String = statuses.iter().flat_map(|status| status.problems()).collect();
+    problems.is_empty().ok_or(problems)
 }
 
 /// The name, type, help text and reader of a metric.
@@ -370,7 +349,7 @@ pub fn families() -> [Metric; 16] {
     ]
 }
 
-fn metrics(statuses: &[Arc<BridgeStatus>]) -> String {
+pub fn metrics(statuses: &[Arc<BridgeStatus>]) -> String {
     let mut text = String::new();
     for (name, kind, help, read) in families() {
         let name = format!("eventstream_gateway_{name}");

@@ -27,7 +27,7 @@
 //! origin      CORS and origin checks for browsers
 //! tls         the gateway's certificate
 //! listener    accepts client connections
-//! status      metrics and readiness
+//! status      metrics
 //! ```
 //!
 //! Everything runs on the tokio runtime, and no task blocks on a socket or on the engine.
@@ -143,10 +143,9 @@ pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>
         is_stopping,
     });
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let bound = match status {
-        Some(status) => status::serve(status.address, gateway.clone()).await,
-        None => String::new(),
-    };
+    let measured = gateway.clone();
+    let readiness = async move || engine.connector.probe().await;
+    let bound = crate::status::port::listen(status, move || status::metrics(&measured), readiness).await;
     let serving = tokio::spawn(listener::serve(listener, tls.clone(), router(gateway.clone()).await?, gateway.clone()));
     println!("READY {scheme}://{address}{bound}");
     crate::notify_supervisor(&[sd_notify::NotifyState::Ready]);
@@ -156,7 +155,7 @@ pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>
         tokio::select! {
             () = &mut end => break,
             _ = cleanups.tick() => {
-                engine.clean_up();
+                gateway.engine.clean_up();
                 gateway.memory.clean_up();
                 tls.iter().for_each(|tls| tls.renew());
             }

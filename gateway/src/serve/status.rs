@@ -1,16 +1,11 @@
-//! The status endpoint for `serve`: Prometheus metrics and readiness, on a separate address.
+//! The Prometheus metrics of `serve`.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::StatusCode;
-use axum::http::header::CONTENT_TYPE;
 use axum::middleware::Next;
 use axum::response::Response;
-use axum::routing::get;
 use eventstream_text::prometheus::Family;
 
 use super::Gateway;
@@ -36,27 +31,7 @@ pub async fn count(State(gateway): State<Arc<Gateway>>, request: Request, next: 
     response
 }
 
-/// Serves `/metrics`, `/livez` and `/readyz`. Returns the end of the `READY` line.
-pub async fn serve(address: SocketAddr, gateway: Arc<Gateway>) -> String {
-    let metrics = |State(gateway): State<Arc<Gateway>>| async move {
-        (
-            [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
-            metrics(&gateway) + &crate::certificates::metrics(),
-        )
-    };
-    let router = Router::new().route("/metrics", get(metrics)).route("/readyz", get(readiness)).with_state(gateway);
-    crate::status::port::listen(address, router).await
-}
-
-/// Reports ready if any engine node responds.
-async fn readiness(State(gateway): State<Arc<Gateway>>) -> (StatusCode, String) {
-    match gateway.engine.connector.probe().await {
-        Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
-        Err(problems) => (StatusCode::SERVICE_UNAVAILABLE, problems),
-    }
-}
-
-fn metrics(gateway: &Gateway) -> String {
+pub fn metrics(gateway: &Gateway) -> String {
     let mut text = String::new();
     let [(name, kind, help), gauges @ ..] = METRICS;
     let name = format!("eventstream_gateway_{name}");

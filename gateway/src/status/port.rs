@@ -5,11 +5,15 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use axum::Router;
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
 use axum::serve::Listener;
 use eventstream_http::Connections;
 use tokio::net::TcpListener;
 
+use crate::certificates;
+use crate::config::Status;
 use crate::sync::lock;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,9 +25,21 @@ pub fn error() -> Option<String> {
     lock(&ERROR).clone()
 }
 
-/// Serves `/livez` and the routes of `router`, now or as soon as the port can be opened. Returns the end of the `READY`
-/// line, which has the bound address if there is one.
-pub async fn listen(address: SocketAddr, router: Router) -> String {
+/// Serves `/metrics`, `/livez` and `/readyz`, now or as soon as the port can be opened. `readiness` fails with one line
+/// for each problem. Returns the end of the `READY` line, which has the bound address if there is one.
+pub async fn listen<F: Future<Output = Result<(), String>> + Send + 'static>(
+    status: Option<Status>,
+    metrics: impl FnOnce() -> String + Clone + Send + Sync + 'static,
+    readiness: impl FnOnce() -> F + Clone + Send + Sync + 'static,
+) -> String {
+    let Some(Status { address }) = status else { return String::new() };
+    let head = [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
+    let metrics = async move || (head, metrics() + &certificates::metrics());
+    let readiness = async move || match readiness().await {
+        Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
+        Err(problems) => (StatusCode::SERVICE_UNAVAILABLE, problems),
+    };
+    let router = Router::new().route("/metrics", get(metrics)).route("/readyz", get(readiness));
     let router = router.route("/livez", get(|| async { "alive\n" }));
     if let Some((listener, bound)) = bind(address).await {
         tokio::spawn(accept(listener, router));
