@@ -45,7 +45,7 @@ pub fn watch(files: impl Iterator<Item = (String, PathBuf)>) {
 pub fn watch_bridges(config: &Config) {
     let of_targets =
         config.bridges.iter().map(|it| files(&format!("bridges[{}]", it.name), it.target.destination().tls.as_ref()));
-    watch(of_targets.flatten().chain(files("engine", config.engine.credentials().1)));
+    watch(of_targets.flatten().chain(files("engine", config.engine.tls.as_ref())));
 }
 
 fn current() -> MutexGuard<'static, Vec<WatchedFile>> {

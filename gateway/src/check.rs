@@ -18,12 +18,12 @@ pub struct Findings {
 impl Findings {
     pub fn of_bridges(config: &Config, writing_user: Option<&str>) -> Self {
         let mut findings = Self { warnings: config.warnings(), errors: config.mistakes(), ..Self::default() };
-        findings.check_address(config.engine.address());
-        let (token_file, tls) = config.engine.credentials();
+        findings.check_address(&config.engine.address);
+        let token_file = config.engine.token_file.as_deref();
         if findings.has_files("engine", token_file.map(|path| ("token_file", path))) {
             findings.check("engine.token_file", token_file.map(targets::read_secret).transpose());
         }
-        findings.check_tls("engine", tls);
+        findings.check_tls("engine", config.engine.tls.as_ref());
         for (key, path) in config.snmp.iter().flat_map(Snmp::files) {
             if findings.has_files("snmp", [(key, path)]) {
                 findings.check(&format!("snmp: {key}"), targets::read_secret(path));

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::CommandFactory as _;
+use eventstream_bridging::Request;
 use eventstream_manual::{FileKind, check_commands, command_page, configurations};
 
 use crate::config::{Config, ServeConfig};
@@ -48,7 +49,8 @@ fn documented_configurations_are_valid() {
         failures.extend(Config::parse(&example).err().map(|error| format!("{location}: {error}\n{example}")));
     }
     for (location, example) in configurations(&root(), FileKind::EngineWithBridges) {
-        let parsed = Config::of_engine_file(location.as_ref(), &example, &Default::default(), &|_| None);
+        let request = Request { path: location.clone().into(), ..Request::default() };
+        let parsed = Config::of_engine_file(&request, &example, &|_| None);
         failures.extend(parsed.err().map(|error| format!("{location}: {error}\n{example}")));
     }
     for (location, example) in configurations(&root(), FileKind::Serve) {

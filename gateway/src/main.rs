@@ -71,6 +71,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use eventstream_settings::Reference;
 use eventstream_settings::log::is_journal;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
@@ -175,15 +176,11 @@ fn main() -> ExitCode {
         Command::Serve { .. } => Err((INVALID, config::missing_feature("serve"))),
         Command::Attached => attached::serve().map_err(|error| (FAILED, error)),
         Command::Follow { config, notice } => attached::follow(&config, &notice).map_err(|error| (FAILED, error)),
-        Command::Schema(options) => options.script().map_err(|error| (INVALID, error)).and_then(|script| {
-            let written = std::io::stdout().write_all(script.as_bytes());
-            written.map_err(|error| (FAILED, format!("cannot write to standard output: {error}")))
-        }),
-        Command::ConfigSchema { serve } => {
-            let reference = if serve { config::reference::<ServeConfig>() } else { config::reference::<Config>() };
-            let written = std::io::stdout().write_all(reference.schema().as_bytes());
-            written.map_err(|error| (FAILED, format!("cannot write to standard output: {error}")))
+        Command::Schema(options) => {
+            options.script().map_err(|error| (INVALID, error)).and_then(|script| print(&script))
         }
+        Command::ConfigSchema { serve: false } => print(&Reference::of::<Config>().schema()),
+        Command::ConfigSchema { serve: true } => print(&Reference::of::<ServeConfig>().schema()),
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "eventstream-gateway", &mut std::io::stdout());
             Ok(())
@@ -206,12 +203,8 @@ fn main() -> ExitCode {
 fn bridge(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     let config = Config::load(path).map_err(|error| (INVALID, error))?;
     if check.check_config {
-        return report(
-            path,
-            Findings::of_bridges(&config, None),
-            check,
-            &format!("valid, {} bridges", config.bridges.len()),
-        );
+        let summary = format!("valid, {} bridges", config.bridges.len());
+        return report(path, Findings::of_bridges(&config, None), check, &summary);
     }
     config.warnings().iter().chain(&config.mistakes()).for_each(|warning| print_warning(path, warning));
     start_log(&config.log);
@@ -232,6 +225,11 @@ fn serve(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     // Do not wait for threads that are still resolving names or connecting.
     runtime.shutdown_background();
     served.map_err(|error| (FAILED, error))
+}
+
+fn print(text: &str) -> Result<(), (u8, String)> {
+    let written = std::io::stdout().write_all(text.as_bytes());
+    written.map_err(|error| (FAILED, format!("cannot write to standard output: {error}")))
 }
 
 fn print_warning(path: &Path, warning: &str) {

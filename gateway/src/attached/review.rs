@@ -16,9 +16,9 @@ use crate::targets::Permissions;
 /// Less than the time for which the engine waits for a verdict.
 const FILES_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub fn load(Request { path, text, engine, .. }: &Request, lookup: Lookup<'_>) -> Result<Config, String> {
+pub fn load(request @ Request { path, text, .. }: &Request, lookup: Lookup<'_>) -> Result<Config, String> {
     let Some(text) = text else { return Config::load(path) };
-    Config::of_engine_file(path, text, engine, lookup).map_err(|error| format!("{}: {error}", path.display()))
+    Config::of_engine_file(request, text, lookup).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 pub fn of(request: &Request) -> Result<Review, String> {

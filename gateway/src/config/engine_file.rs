@@ -2,14 +2,14 @@
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use eventstream_bridging::{BridgePlan, EngineSettings, Request};
+use eventstream_bridging::{BridgePlan, Request};
 use eventstream_settings::Settings as _;
 use eventstream_text::yaml::{Entry, Lookup, Node, Position, Value};
 
 use super::properties::Destination;
-use super::{Bridge, Config, TlsFiles, file_version};
+use super::{Bridge, Config, Engine, TlsFiles, file_version};
 
 /// The facts about a bridge in the engine's file, besides its settings. A reload restarts it if they change.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -45,26 +45,20 @@ pub fn system_ca_paths() -> impl Iterator<Item = PathBuf> {
 }
 
 impl Config {
-    pub fn of_engine_file(
-        path: &Path,
-        text: &str,
-        engine: &EngineSettings,
-        lookup: Lookup<'_>,
-    ) -> Result<Self, String> {
-        Self::read(path, text, engine, lookup, None)
+    pub fn of_engine_file(request: &Request, text: &str, lookup: Lookup<'_>) -> Result<Self, String> {
+        Self::read(request, text, lookup, None)
     }
 
     /// Like [`of_engine_file`](Self::of_engine_file), but an invalid bridge only gets an error in its [`Origin`].
     pub fn of_valid_bridges(request: &Request, text: &str, lookup: Lookup<'_>) -> Result<Self, String> {
-        let Request { path, engine, plans, .. } = request;
+        let Request { engine, plans, .. } = request;
         let document = eventstream_settings::parse(text, true).map_err(|error| error.to_string())?;
         let nodes = match document.child("bridges").map(|node| &node.value) {
             Some(Value::List(nodes)) => &nodes[..],
             _ => &[],
         };
-        let mut config = Self::read(path, text, engine, lookup, None).or_else(|error| {
-            let each =
-                Vec::from_iter((0..nodes.len()).map(|index| Self::read(path, text, engine, lookup, Some(index))));
+        let mut config = Self::read(request, text, lookup, None).or_else(|error| {
+            let each = Vec::from_iter((0..nodes.len()).map(|index| Self::read(request, text, lookup, Some(index))));
             let valid = each.iter().flatten().next().filter(|_| each.iter().any(Result::is_err)).ok_or(error)?.clone();
             let bridge = |(read, node): (Result<Self, String>, &Node<'_>)| {
                 read.map(|mut config| config.bridges.remove(0)).unwrap_or_else(|error| {
@@ -119,13 +113,8 @@ impl Config {
     }
 
     /// Reads all bridges, or `only` the one with this index.
-    fn read(
-        path: &Path,
-        text: &str,
-        engine: &EngineSettings,
-        lookup: Lookup<'_>,
-        only: Option<usize>,
-    ) -> Result<Self, String> {
+    fn read(request: &Request, text: &str, lookup: Lookup<'_>, only: Option<usize>) -> Result<Self, String> {
+        let Request { path, engine, .. } = request;
         let document = eventstream_settings::parse(text, true).map_err(|error| error.to_string())?;
         let (Value::Map(sections), mut entries) = (document.value, Vec::new()) else {
             return Err("expected a mapping".to_owned());
@@ -161,11 +150,11 @@ impl Config {
         if config.bridges.is_empty() {
             return Ok(config);
         }
-        let (token_file, tls) = config.engine.credentials();
+        let Engine { token_file, tls, .. } = &config.engine;
         if engine.needs_tls && tls.is_none() {
             return Err("gateway.engine.tls: the engine's port uses TLS, so its bridges need this key".to_owned());
         }
-        if engine.needs_credentials && token_file.is_none() && tls.is_none_or(|tls| tls.cert_file.is_none()) {
+        if engine.needs_credentials && token_file.is_none() && tls.as_ref().is_none_or(|tls| tls.cert_file.is_none()) {
             return Err("gateway.engine.token_file: the engine authenticates its clients, so its bridges need this \
                         key or a client certificate; see docs/bridges.md"
                 .to_owned());

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rustls::pki_types::ServerName;
 
-use super::{Engine, Snmp, TlsFiles};
+use super::{Snmp, TlsFiles};
 
 /// A configuration key and its file.
 pub type NamedFile<'a> = (&'static str, &'a Path);
@@ -20,17 +20,6 @@ pub fn file_version(path: &Path) -> FileVersion {
 
 pub(super) fn configured<'a>(files: &[(&'static str, &'a Option<PathBuf>)]) -> Vec<NamedFile<'a>> {
     files.iter().filter_map(|&(key, path)| Some((key, path.as_deref()?))).collect()
-}
-
-impl Engine {
-    pub fn address(&self) -> &str {
-        &self.address
-    }
-
-    /// Returns the token file and the TLS settings.
-    pub fn credentials(&self) -> (Option<&Path>, Option<&TlsFiles>) {
-        (self.token_file.as_deref(), self.tls.as_ref())
-    }
 }
 
 impl Snmp {

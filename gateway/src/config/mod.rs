@@ -33,8 +33,7 @@ use eventstream_client::{Endpoint, Start, Subscription};
 use eventstream_decode::zone_database;
 use eventstream_record::PayloadFilter;
 use eventstream_settings::{
-    Boolean, Computed, Limit, Reference, Settings, list, nullable, optional, parse_redacted, range, section, settings,
-    words,
+    Boolean, Computed, Limit, Settings, list, nullable, optional, parse_redacted, range, section, settings, words,
 };
 use eventstream_text::topic::filter_warning;
 use eventstream_text::yaml;
@@ -101,11 +100,11 @@ settings! {
     #[derive(Clone, Debug)]
     pub struct Engine {
         /// The engine's host and TCP port. For a cluster, list all nodes, separated by commas.
-        address: String => STRING, required;
+        pub address: String => STRING, required;
         /// File containing the token that the gateway uses to authenticate to the engine.
-        token_file: Option<PathBuf> => nullable(PATH);
+        pub token_file: Option<PathBuf> => nullable(PATH);
         /// TLS for the connection, if the engine's port uses it.
-        tls: Option<TlsFiles> => nullable(section());
+        pub tls: Option<TlsFiles> => nullable(section());
     }
 }
 
@@ -352,11 +351,6 @@ impl Bridge {
 fn within(key: &str, value: u64, (least, most): (u64, u64)) -> Result<(), String> {
     let is_within = (least..=most).contains(&value);
     if is_within { Ok(()) } else { Err(format!("{key}: value {value} is outside the range {least}..={most}")) }
-}
-
-/// Describes the keys of a file.
-pub fn reference<T: Settings>() -> Reference {
-    Reference::of::<T>()
 }
 
 /// Reads a file that the operator has named. Errors are prefixed with the path.

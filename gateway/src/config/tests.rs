@@ -1,3 +1,5 @@
+use eventstream_settings::Reference;
+
 use super::*;
 
 const VALID: &str = "engine: {address: '127.0.0.1:8081'}\nbridges:\n- name: a\n  filter: logs/#\n  lanes: 2\n  target:\n    http: {url: 'http://127.0.0.1:1'}\n";
@@ -39,7 +41,7 @@ fn settings_that_cannot_have_their_effect_cause_one_warning() {
 
 #[test]
 fn the_generated_files_are_current() {
-    let (bridge, serve) = (reference::<Config>(), reference::<ServeConfig>());
+    let (bridge, serve) = (Reference::of::<Config>(), Reference::of::<ServeConfig>());
     let files = [
         ("configs/schemas/gateway-bridge.json", bridge.schema()),
         ("configs/schemas/gateway-serve.json", serve.schema()),
