@@ -347,6 +347,11 @@ impl Bridge {
     }
 }
 
+/// Fails with the message of the first rule that is broken.
+fn check_rules(rules: &[(bool, &str)]) -> Result<(), String> {
+    rules.iter().find(|(is_broken, _)| *is_broken).map_or(Ok(()), |(_, message)| Err((*message).to_owned()))
+}
+
 /// Checks a range that depends on another key.
 fn within(key: &str, value: u64, (least, most): (u64, u64)) -> Result<(), String> {
     let is_within = (least..=most).contains(&value);

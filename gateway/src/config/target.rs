@@ -13,6 +13,7 @@ use eventstream_settings::{
 use ureq::http::header::{AUTHORIZATION, CONTENT_LENGTH, TRANSFER_ENCODING};
 use ureq::http::{HeaderMap, HeaderName, Uri};
 
+use super::check_rules;
 use super::database::{DatabaseUrl, SslMode};
 use super::kafka::KafkaTarget;
 use super::kinds::{PATH, STRING, TEMPLATE, TIMEOUT, parsed, shared};
@@ -188,12 +189,10 @@ impl HttpTarget {
     pub fn uri(&self) -> Result<Uri, String> {
         let (base, query) = self.url.split_once('?').unwrap_or((&self.url, ""));
         let endpoint = |path: &str| {
-            let separator = if query.is_empty() {
-                ""
-            } else if path.contains('?') {
-                "&"
-            } else {
-                "?"
+            let separator = match (query, path.contains('?')) {
+                ("", _) => "",
+                (_, true) => "&",
+                (_, false) => "?",
             };
             format!("{}{path}{separator}{query}", base.trim_end_matches('/'))
         };
@@ -267,17 +266,14 @@ impl HttpTarget {
     fn check(&self) -> Result<(), String> {
         let has_token = self.header_map()?.contains_key(AUTHORIZATION) || self.token_file.is_some();
         let (is_plain, user) = (self.uri()?.scheme_str() != Some("https"), self.username.as_ref());
-        let rules = [
+        check_rules(&[
             (is_plain && self.server_name.is_some(), "server_name: this key requires an https:// URL"),
             (is_plain && self.cert_file.is_some(), "cert_file: this key requires an https:// URL"),
             (self.cert_file.is_some() != self.key_file.is_some(), "cert_file and key_file must be set together"),
             (user.is_some() != self.password_file.is_some(), "username and password_file must be set together"),
             (user.is_some() && has_token, "username: this key excludes token_file and an Authorization header"),
             (user.is_some_and(|name| name.contains(':')), "username: basic authentication allows no colon in it"),
-        ];
-        if let Some((_, rule)) = rules.into_iter().find(|(is_broken, _)| *is_broken) {
-            return Err(rule.to_owned());
-        }
+        ])?;
         // https://grafana.com/docs/loki/latest/get-started/labels/#label-format
         let is_label = |name: &str| {
             name.starts_with(|first: char| !first.is_ascii_digit())

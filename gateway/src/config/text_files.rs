@@ -8,6 +8,7 @@ use eventstream_settings::{
 };
 use eventstream_text::yaml::Value;
 
+use super::check_rules;
 use super::kinds::{PATH, STRING, TEMPLATE};
 use super::shape::{FIELDS_MAX, in_order};
 use crate::template::{Part, Template};
@@ -175,7 +176,7 @@ impl FileTarget {
     pub(super) fn check(&self) -> Result<(), String> {
         for (index, rule) in self.rules.iter().enumerate() {
             let is_last = index + 1 == self.rules.len() && self.path.is_none();
-            let mistakes = [
+            let checked = check_rules(&[
                 (rule.discard == rule.path.is_some(), "set either `path` or `discard: true`"),
                 (rule.format.is_some() && rule.line.is_some(), "set either `format` or `line`"),
                 (rule.discard && rule.continues, "set either `discard` or `continue`"),
@@ -183,19 +184,16 @@ impl FileTarget {
                     rule.condition.is_none() && !is_last && !rule.continues,
                     "a rule without `where` or `continue` hides the later rules and `path`",
                 ),
-            ];
-            if let Some((_, mistake)) = mistakes.iter().find(|(is_made, _)| *is_made) {
-                return Err(format!("rules[{index}]: {mistake}"));
-            }
+            ]);
+            checked.map_err(|mistake| format!("rules[{index}]: {mistake}"))?;
         }
         let rules = self.all_rules();
         let has_csv = rules.iter().any(|rule| rule.has_format(LineFormat::Csv));
-        let mistakes = [
+        check_rules(&[
             (rules.iter().all(|rule| rule.path.is_none()), "path: set this key, or add a rule with a path"),
             (self.format.is_some() && self.line.is_some(), "line: set either this key or `format`"),
             (has_csv == self.columns.is_empty(), "columns: this key and `format: csv` require each other"),
             (self.directory_mode & 0o100 == 0, "directory_mode: the owner needs the execute permission, as in 0750"),
-        ];
-        mistakes.iter().find(|(is_made, _)| *is_made).map_or(Ok(()), |(_, mistake)| Err((*mistake).to_owned()))
+        ])
     }
 }

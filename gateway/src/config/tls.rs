@@ -37,9 +37,7 @@ impl TlsFiles {
     }
 
     pub fn check(&self) -> Result<(), String> {
-        match (&self.cert_file, &self.key_file) {
-            (Some(_), None) | (None, Some(_)) => Err("tls: cert_file and key_file must be set together".to_owned()),
-            _ => Ok(()),
-        }
+        let are_paired = self.cert_file.is_some() == self.key_file.is_some();
+        are_paired.ok_or_else(|| "tls: cert_file and key_file must be set together".to_owned())
     }
 }
