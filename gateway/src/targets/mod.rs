@@ -221,7 +221,7 @@ pub fn check(target: &config::Target, has_files: bool) -> Result<(), String> {
         #[cfg(feature = "postgres")]
         config::Target::Postgres(postgres) => postgres::options(postgres).map(drop),
         config::Target::Clickhouse(clickhouse) => clickhouse::check(clickhouse),
-        config::Target::Syslog(syslog) => syslog::check(syslog),
+        config::Target::Syslog(syslog) => stream::trust::session(&syslog.link()).map(drop),
         #[cfg(feature = "parquet")]
         config::Target::Parquet(parquet) => parquet::check(parquet),
         #[cfg(not(all(feature = "kafka", feature = "nats", feature = "parquet", feature = "postgres")))]

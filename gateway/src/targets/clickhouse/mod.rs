@@ -23,7 +23,6 @@ mod table;
 mod views;
 
 use std::collections::BTreeMap;
-use std::mem::take;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -68,8 +67,7 @@ pub struct ClickHouse {
     /// The last event of a batch that was split after a view failed. The table's having such an event proves nothing
     /// about the views.
     split_until: Option<LogPosition>,
-    incomplete_count: u64,
-    resent_count: u64,
+    counts: Counts,
 }
 
 /// The progress of one batch.
@@ -116,8 +114,7 @@ impl ClickHouse {
             overload_count: 0,
             may_have_rows: true,
             split_until: None,
-            incomplete_count: 0,
-            resent_count: 0,
+            counts: Counts::default(),
         })
     }
 
@@ -143,7 +140,7 @@ impl ClickHouse {
             let token = insert.token(&self.server.config.table, items);
             let Err(error) = table.insert(&self.server, &converted, token, &settings) else {
                 let count = block.incomplete_count.max(table.count_absent_enums(block, &self.warnings));
-                self.incomplete_count += skipped_view.as_ref().map_or(count, |_| block.row_count()) as u64;
+                self.counts.incomplete += skipped_view.as_ref().map_or(count, |_| block.row_count()) as u64;
                 if let Some(reason) = skipped_view {
                     let (table, rows) = (&self.server.config.table, block.row_count());
                     tracing::warn!(target: LOG_TARGET, table, rows, reason, "a materialized view failed, and lacks the rows of one batch");
@@ -307,7 +304,7 @@ impl Target for ClickHouse {
         self.overload_count = 0;
         if table.counts_copies {
             // No lookup can see an insert of an earlier gateway that has not reached the server yet.
-            self.resent_count += insert.rows(items).filter(|(_, item)| item.event.delivery_count > 1).count() as u64;
+            self.counts.resent += insert.rows(items).filter(|(_, item)| item.event.delivery_count > 1).count() as u64;
         }
         let failures = insert.left_out.into_iter().filter_map(|(index, outcome)| Some((index, outcome.err()?)));
         let failures: Vec<_> = failures.collect();
@@ -321,7 +318,7 @@ impl Target for ClickHouse {
     }
 
     fn take_counts(&mut self) -> Counts {
-        Counts { incomplete: take(&mut self.incomplete_count), resent: take(&mut self.resent_count), begun: 0 }
+        std::mem::take(&mut self.counts)
     }
 }
 

@@ -52,11 +52,8 @@ impl Target for Graphite {
     }
 
     fn take_counts(&mut self) -> Counts {
-        Counts {
-            incomplete: take(&mut self.paths.incomplete_count),
-            begun: take(&mut self.unconfirmed.begun_count),
-            resent: 0,
-        }
+        // A point that is sent again replaces the first, so it is no duplicate.
+        Counts { incomplete: take(&mut self.paths.incomplete_count), resent: 0, ..take(&mut self.unconfirmed.counts) }
     }
 
     fn flush_at(&self) -> Option<Instant> {

@@ -23,7 +23,7 @@ use super::backpressure::{Backpressure, WAIT_MIN};
 use crate::config::Link;
 use crate::positions::{LogPosition, PositionSet};
 use crate::stop::Stop;
-use crate::targets::Receipt;
+use crate::targets::{Counts, Receipt};
 
 const LOG_TARGET: &str = "eventstream_gateway::target::stream";
 
@@ -87,9 +87,7 @@ pub struct Unconfirmed {
     closed_at: Option<Instant>,
     /// Whether the receiver has followed with its own close, which confirms all pieces.
     is_closed_in_order: bool,
-    pub resent_count: u64,
-    /// Number of messages that a connection has taken for the first time.
-    pub begun_count: u64,
+    pub counts: Counts,
 }
 
 impl Unconfirmed {
@@ -115,8 +113,7 @@ impl Unconfirmed {
             stop: None,
             closed_at: None,
             is_closed_in_order: false,
-            resent_count: 0,
-            begun_count: 0,
+            counts: Counts::default(),
         }
     }
 
@@ -313,7 +310,7 @@ impl Unconfirmed {
         self.queued_at = Instant::now();
         for piece in self.pieces.range_mut(self.sent_count..).take(WRITE_PIECES_MAX.min(1 + extra_count)) {
             let is_resent = piece.sent_at.replace(self.queued_at).is_some();
-            *(if is_resent { &mut self.resent_count } else { &mut self.begun_count }) += piece.positions.len();
+            *(if is_resent { &mut self.counts.resent } else { &mut self.counts.begun }) += piece.positions.len();
             self.sending_count += 1;
             stream.queue(&piece.frames)?;
         }

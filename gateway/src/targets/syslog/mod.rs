@@ -13,7 +13,7 @@ use std::time::Instant;
 use self::datagrams::Datagrams;
 pub use self::message::{Formatter, is_syslog_record, write_after_timestamp, write_rfc5424};
 use self::relp::Relp;
-use super::stream::{Unconfirmed, trust};
+use super::stream::Unconfirmed;
 use super::{Counts, Failure, Fault, Receipt, Response, Target};
 use crate::config::{Bridge, SyslogTarget, Transport};
 use crate::item::{Item, count_in_first_log};
@@ -38,11 +38,6 @@ enum Sender {
 /// Returns whether a gateway has had the event before, and may have sent it.
 fn is_redelivered(item: &Item<'_>) -> bool {
     item.event.delivery_count > 1
-}
-
-/// Checks the TLS settings.
-pub fn check(config: &SyslogTarget) -> Result<(), String> {
-    trust::session(&config.link()).map(drop)
 }
 
 impl Syslog {
@@ -134,11 +129,11 @@ impl Target for Syslog {
     }
 
     fn take_counts(&mut self) -> Counts {
-        let (begun, resent) = match &mut self.sender {
-            Sender::Udp(_) => (0, 0),
-            Sender::Stream(stream) => (take(&mut stream.begun_count), take(&mut stream.resent_count)),
-            Sender::Relp(relp) => (0, take(&mut relp.resent_count)),
+        let counts = match &mut self.sender {
+            Sender::Udp(_) => Counts::default(),
+            Sender::Stream(stream) => take(&mut stream.counts),
+            Sender::Relp(relp) => Counts { resent: take(&mut relp.resent_count), ..Counts::default() },
         };
-        Counts { begun, resent: resent + take(&mut self.redelivered_count), incomplete: 0 }
+        Counts { resent: counts.resent + take(&mut self.redelivered_count), ..counts }
     }
 }
