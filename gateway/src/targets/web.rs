@@ -84,12 +84,7 @@ impl Client {
     }
 
     /// Creates a client that ignores the proxy variables.
-    #[cfg(feature = "parquet")]
-    pub fn direct(address: &Uri, files: &TlsFiles, timeout_ms: u64) -> Result<Self, String> {
-        Self::with_proxy(address, files, timeout_ms, None)
-    }
-
-    fn with_proxy(address: &Uri, files: &TlsFiles, timeout_ms: u64, proxy: Option<Proxy>) -> Result<Self, String> {
+    pub fn with_proxy(address: &Uri, files: &TlsFiles, timeout_ms: u64, proxy: Option<Proxy>) -> Result<Self, String> {
         let certificates = FileWatch::new(files.files().into_iter().map(|(_, path)| path));
         let create = {
             let address = address.clone();

@@ -4,14 +4,12 @@ use std::io::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use ureq::http::Request;
 use ureq::http::header::{AUTHORIZATION, CONTENT_ENCODING};
 
 use super::errors::{Cause, Error};
 use crate::config::{BodyCompression, ClickHouseTarget};
-use crate::targets::web::{Client, LostBody, delay, encoded};
+use crate::targets::web::{Client, LostBody, basic, delay, encoded};
 use crate::targets::{Fault, read_secret};
 
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
@@ -35,8 +33,7 @@ impl Server {
     pub fn credentials(&self) -> Result<Option<String>, String> {
         let password = self.config.password_file.as_deref().map(read_secret).transpose()?;
         let username = self.config.username.as_deref().or(password.as_ref().map(|_| "default"));
-        let basic = |name| format!("Basic {}", STANDARD.encode(format!("{name}:{}", password.unwrap_or_default())));
-        Ok(username.map(basic))
+        Ok(username.map(|name| basic(name, &password.unwrap_or_default())))
     }
 
     /// Sends a statement, with the data that follows it in the body. Returns the response body.

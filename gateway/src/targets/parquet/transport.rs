@@ -71,8 +71,10 @@ impl Transport {
         let ca_file = self.config.tls.as_ref().and_then(|tls| tls.ca_file.clone());
         let files = TlsFiles { ca_file: ca_file.filter(|_| self.config.sts_endpoint.is_some()), ..TlsFiles::default() };
         // A proxy would see the credentials, and would reach its own metadata service.
-        let create = if self.config.metadata_credentials { Client::direct } else { Client::new };
-        create(uri, &files, CREDENTIALS_TIMEOUT_MS)
+        if self.config.metadata_credentials {
+            return Client::with_proxy(uri, &files, CREDENTIALS_TIMEOUT_MS, None);
+        }
+        Client::new(uri, &files, CREDENTIALS_TIMEOUT_MS)
     }
 }
 

@@ -90,12 +90,10 @@ impl ToSql for Value<'_> {
             Source::Class => out.extend_from_slice(event.class.as_str().as_bytes()),
             Source::Priority => {
                 let number = (event.priority as i64).to_be_bytes();
-                let bytes = if *ty == Type::INT2 {
-                    2
-                } else if *ty == Type::INT4 {
-                    4
-                } else {
-                    8
+                let bytes = match *ty {
+                    Type::INT2 => 2,
+                    Type::INT4 => 4,
+                    _ => 8,
                 };
                 out.extend_from_slice(&number[number.len() - bytes..]);
             }
