@@ -159,7 +159,7 @@ pub struct Block {
 }
 
 impl Block {
-    fn new(columns: &[Column], omitted: Vec<usize>) -> Self {
+    pub fn new(columns: &[Column], omitted: Vec<usize>) -> Self {
         Self { columns: columns.iter().map(Values::new).collect(), omitted, incomplete_count: 0 }
     }
 

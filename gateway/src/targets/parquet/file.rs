@@ -19,7 +19,7 @@ use crate::config::ParquetTarget;
 use crate::positions::{LogPosition, PositionSet};
 use crate::schema::{OTHER_FIELDS, Type};
 use crate::targets::Failure;
-use crate::targets::columns::{Block, Cell, Column, Layout, PAYLOAD_BYTES, Values};
+use crate::targets::columns::{Block, Cell, Column, PAYLOAD_BYTES, Values};
 
 /// Maximum size of a row group before it is encoded. This is about 100,000 flows.
 const ROW_GROUP_BYTES_MAX: usize = 32 << 20;
@@ -69,6 +69,7 @@ pub fn columns(config: &ParquetTarget) -> Vec<Column> {
 
 /// The schema and settings that all files of a bridge share.
 pub struct Format {
+    columns: Vec<Column>,
     schema: Arc<Node>,
     properties: Arc<WriterProperties>,
     file_bytes: usize,
@@ -102,7 +103,12 @@ impl Format {
             fields.push(Arc::new(field.with_logical_type(logical).build()?));
         }
         let schema = Node::group_type_builder("event").with_fields(fields).build()?;
-        Ok(Self { schema: Arc::new(schema), properties: Arc::new(properties.build()), file_bytes })
+        Ok(Self {
+            columns: columns.to_vec(),
+            schema: Arc::new(schema),
+            properties: Arc::new(properties.build()),
+            file_bytes,
+        })
     }
 }
 
@@ -139,15 +145,10 @@ pub struct Finished {
 }
 
 impl Writer {
-    pub fn new(format: &Arc<Format>, layout: &Layout) -> Result<Self> {
+    pub fn new(format: &Arc<Format>) -> Result<Self> {
         let file = SerializedFileWriter::new(Vec::new(), format.schema.clone(), format.properties.clone())?;
-        Ok(Self {
-            format: format.clone(),
-            file,
-            block: layout.empty_block(),
-            positions: PositionSet::default(),
-            span: None,
-        })
+        let block = Block::new(&format.columns, Vec::new());
+        Ok(Self { format: format.clone(), file, block, positions: PositionSet::default(), span: None })
     }
 
     /// Lets `add_row` append the row for `position`, unless the file already has it.
@@ -249,8 +250,8 @@ fn invalid(reason: &str) -> ParquetError {
 impl Finished {
     /// Returns a copy without the rows at `positions`, or `None` if no row remains. This is slow, but it is needed only
     /// if two writers had the same events.
-    pub fn without(&self, positions: &PositionSet, format: &Arc<Format>, layout: &Layout) -> Result<Option<Self>> {
-        let mut copy = Writer::new(format, layout)?;
+    pub fn without(&self, positions: &PositionSet, format: &Arc<Format>) -> Result<Option<Self>> {
+        let mut copy = Writer::new(format)?;
         for row in SerializedFileReader::new(self.content.clone())?.get_row_iter(None)? {
             let row = row?;
             let cells: Vec<Cell<'_>> = row.get_column_iter().map(|(_, field)| cell(field)).collect::<Result<_>>()?;

@@ -125,7 +125,7 @@ impl Target for Parquet {
     fn flush(&mut self) -> Result<Option<Receipt>, Failure> {
         let waiting = self.partitions.iter_mut().filter(|partition| partition.due().is_some());
         let Some(partition) = waiting.min_by_key(|partition| partition.due()) else { return Ok(None) };
-        let receipt = partition.flush(&*self.store, &self.layout, &self.format);
+        let receipt = partition.flush(&*self.store, &self.format);
         let mut later_count = self.partitions.len();
         self.partitions.retain(|partition| {
             later_count -= 1;

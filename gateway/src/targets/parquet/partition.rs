@@ -146,7 +146,7 @@ impl Partition {
     ) -> Result<(), Failure> {
         let (writer, _) = match &mut self.open {
             Some(open) => open,
-            none => none.insert((encoded(Writer::new(format, layout)), due)),
+            none => none.insert((encoded(Writer::new(format)), due)),
         };
         let appended = writer.append(item.position(), |block| layout.append(item, block));
         if encoded(writer.is_full()) {
@@ -166,12 +166,7 @@ impl Partition {
     }
 
     /// Reports the repeated events, or else stores the oldest file.
-    pub fn flush(
-        &mut self,
-        store: &dyn Store,
-        layout: &Layout,
-        format: &Arc<Format>,
-    ) -> Result<Option<Receipt>, String> {
+    pub fn flush(&mut self, store: &dyn Store, format: &Arc<Format>) -> Result<Option<Receipt>, String> {
         if self.repeated.is_some() {
             return Ok(self.repeated.take());
         }
@@ -179,7 +174,7 @@ impl Partition {
             self.finish_file();
         }
         let Some(file) = self.finished.pop_front() else { return Ok(None) };
-        match self.store(store, &file, layout, format) {
+        match self.store(store, &file, format) {
             Ok(()) => Ok(Some(Receipt { log: self.log.clone(), positions: file.positions })),
             Err(reason) => {
                 self.finished.push_front(file);
@@ -189,13 +184,7 @@ impl Partition {
     }
 
     /// Stores those rows of a file that no other file has.
-    fn store(
-        &mut self,
-        store: &dyn Store,
-        file: &Finished,
-        layout: &Layout,
-        format: &Arc<Format>,
-    ) -> Result<(), String> {
+    fn store(&mut self, store: &dyn Store, file: &Finished, format: &Arc<Format>) -> Result<(), String> {
         for _ in 0..ATTEMPTS_MAX {
             self.refresh(store)?;
             let mut known = PositionSet::default();
@@ -204,7 +193,7 @@ impl Partition {
             }
             let rewritten;
             let file = if !known.intersection(&file.positions).is_empty() {
-                rewritten = encoded(file.without(&known, format, layout));
+                rewritten = encoded(file.without(&known, format));
                 let Some(rest) = &rewritten else { return Ok(()) };
                 rest
             } else {
