@@ -274,17 +274,10 @@ impl<'a> Reader<'a> {
                     return Ok(None);
                 }
                 lock(&self.progress.selections).set_earlier(self.config, subscriber.bridge_selections());
-                self.warn_of_other_streams(&subscriber);
+                self.note_other_streams(&subscriber);
                 router.set_group(&ids, None);
                 ahead.switch_to(ids.clone(), stream.clone(), subscriber.handle());
-                reporter.repeat(
-                    &self.status,
-                    &if self.config.is_in_engine_file && self.config.stream.is_none() {
-                        subscriber.left_out()
-                    } else {
-                        Vec::new()
-                    },
-                );
+                reporter.repeat();
             }
             reporter.report(&subscriber, self.config, &self.status, |now| {
                 let in_rules = router.shapers.iter().flat_map(|shapers| shapers.unseen_fields(now));
@@ -380,12 +373,17 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    fn warn_of_other_streams(&self, subscriber: &Subscriber) {
+    /// Reports the matching streams that a new subscription leaves out.
+    fn note_other_streams(&self, subscriber: &Subscriber) {
         let left_out = subscriber.left_out();
-        if !left_out.is_empty() && self.config.stream.is_none() {
+        let is_partial = !left_out.is_empty() && self.config.stream.is_none();
+        let streams = left_out.join(", ");
+        *lock(&self.status.omission) = (is_partial && self.config.is_in_engine_file)
+            .then(|| format!("it omits its topics in the streams {streams}; use one bridge with `stream` for each"));
+        if is_partial {
             tracing::warn!(
                 bridge = self.config.name,
-                streams = left_out.join(", "),
+                streams,
                 "the filter also matches topics in other streams: add a bridge for each of them, and set its \
                  `stream`. Set it for this bridge too"
             );

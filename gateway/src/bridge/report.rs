@@ -35,11 +35,8 @@ pub struct Reporter {
 }
 
 impl Reporter {
-    /// Makes the next call send the state even if it is unchanged, for a new connection that omits `left_out` streams.
-    pub fn repeat(&mut self, status: &Status, left_out: &[String]) {
-        *lock(&status.omission) = (!left_out.is_empty()).then(|| {
-            format!("it omits its topics in the streams {}; use one bridge with `stream` for each", left_out.join(", "))
-        });
+    /// Makes the next call send the state even if it is unchanged, for a new connection.
+    pub fn repeat(&mut self) {
         (self.checked_at, self.sent) = (None, Value::Null);
     }
 
