@@ -70,16 +70,14 @@ impl Connector {
     }
 
     /// Checks a token against the first engine node that responds.
-    pub async fn check(&self, token: Option<&Token>) -> Result<(), Error> {
-        let mut last = Error::Usage("no engine address is configured".to_owned());
-        for node in &self.nodes {
+    pub async fn check(&self, token: Option<&Token>) -> Result<(), Problem> {
+        self.first_reachable(|node| async move {
             let checked = tokio::time::timeout(CHECK_TIMEOUT, node.check(token)).await;
-            match checked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                Ok(verdict) => return verdict,
-                Err(error) => last = Error::Socket(format!("{}: {error}", node.address)),
-            }
-        }
-        Err(last)
+            let checked = checked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+            let verdict = checked.map_err(|error| Error::Socket(format!("{}: {error}", node.address)))?;
+            Ok(verdict?)
+        })
+        .await
     }
 
     /// Makes an attempt at each node in turn, until one is reachable.

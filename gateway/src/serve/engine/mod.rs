@@ -51,7 +51,7 @@ impl Engine {
         let checker = connector.clone();
         let attempts = Attempts::new(Box::new(move |token| {
             let connector = checker.clone();
-            Box::pin(async move { Ok(connector.check(token.as_ref()).await?) })
+            Box::pin(async move { connector.check(token.as_ref()).await })
         }));
         Ok(Self {
             attempts,
