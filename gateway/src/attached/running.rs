@@ -40,16 +40,9 @@ pub struct EngineLink {
 impl EngineLink {
     pub fn new(file: Option<EngineFile>) -> (Arc<Self>, Receiver<Order>) {
         let (orders, receiver) = channel();
-        (
-            Arc::new(Self {
-                output: Mutex::default(),
-                orders,
-                has_order: Notify::new(),
-                file,
-                accepted: Mutex::default(),
-            }),
-            receiver,
-        )
+        let link =
+            Self { output: Mutex::default(), orders, has_order: Notify::new(), file, accepted: Mutex::default() };
+        (Arc::new(link), receiver)
     }
 
     /// Passes an order to the main thread.

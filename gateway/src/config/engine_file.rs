@@ -71,7 +71,13 @@ impl Config {
             };
             Ok::<_, String>(Self { bridges: each.into_iter().zip(nodes).map(bridge).collect(), ..valid })
         })?;
-        config.fail_conflicting_bridges();
+        config.find_rivals();
+        for Bridge { origin, .. } in &mut config.bridges {
+            if let Some(name) = &origin.rival {
+                let error = format!("bridge {name} has the same group, but another filter; give each its own `group`");
+                origin.error.get_or_insert(error);
+            }
+        }
         config.finishing.clone_from(&request.finishing);
         config.fingerprint = hash((engine, document.child("gateway").map(|node| node.fingerprint(text))));
         for (Bridge { target, origin, .. }, node) in config.bridges.iter_mut().zip(nodes) {
@@ -99,16 +105,6 @@ impl Config {
             let shares = |it: &&Bridge| (it.group(), it.is_exclusive()) == (bridge.group(), bridge.is_exclusive());
             let rival = all.iter().filter(shares).find(|other| other.filter != bridge.filter);
             bridge.origin.rival = rival.map(|it| it.name.clone());
-        }
-    }
-
-    fn fail_conflicting_bridges(&mut self) {
-        self.find_rivals();
-        for bridge in &mut self.bridges {
-            if let Some(name) = &bridge.origin.rival {
-                let error = format!("bridge {name} has the same group, but another filter; give each its own `group`");
-                bridge.origin.error.get_or_insert(error);
-            }
         }
     }
 

@@ -129,10 +129,6 @@ impl Certificate {
 impl Limits {
     /// Maximum number of unacknowledged events per token.
     pub const OUTSTANDING: usize = 16_384;
-
-    fn check(&self) -> Result<(), String> {
-        within("limits.buffered_bytes", self.buffered_bytes as u64, (self.body_bytes as u64, u32::MAX.into()))
-    }
 }
 
 impl ServeConfig {
@@ -184,7 +180,8 @@ impl ServeConfig {
                 ));
             }
         }
-        config.limits.check()?;
+        let Limits { buffered_bytes, body_bytes, .. } = config.limits;
+        within("limits.buffered_bytes", buffered_bytes as u64, (body_bytes as u64, u32::MAX.into()))?;
         Ok(config)
     }
 }

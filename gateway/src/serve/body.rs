@@ -75,7 +75,7 @@ impl Limit {
 }
 
 /// Accumulates the decoded bytes of a body.
-struct Buffer {
+pub struct Buffer {
     first: Bytes,
     rest: Vec<u8>,
     share: Share,
@@ -127,9 +127,7 @@ impl Write for Buffer {
 }
 
 /// Collects the chunks of a body, decompressing them as they arrive.
-pub struct Collector(Pieces);
-
-enum Pieces {
+pub enum Collector {
     Plain(Buffer),
     Gzip { decoder: Box<MultiGzDecoder<Buffer>>, sent_bytes: u64 },
 }
@@ -137,16 +135,16 @@ enum Pieces {
 impl Collector {
     pub fn new(share: Share, limit: Limit, encoding: Encoding) -> Self {
         let buffer = Buffer { first: Bytes::new(), rest: Vec::new(), share, limit, refusal: None };
-        Self(match encoding {
-            Encoding::Identity => Pieces::Plain(buffer),
-            Encoding::Gzip => Pieces::Gzip { decoder: Box::new(MultiGzDecoder::new(buffer)), sent_bytes: 0 },
-        })
+        match encoding {
+            Encoding::Identity => Self::Plain(buffer),
+            Encoding::Gzip => Self::Gzip { decoder: Box::new(MultiGzDecoder::new(buffer)), sent_bytes: 0 },
+        }
     }
 
     pub fn push(&mut self, bytes: Bytes) -> Result<(), Problem> {
-        match &mut self.0 {
-            Pieces::Plain(buffer) => buffer.push(bytes),
-            Pieces::Gzip { decoder, sent_bytes } => {
+        match self {
+            Self::Plain(buffer) => buffer.push(bytes),
+            Self::Gzip { decoder, sent_bytes } => {
                 *sent_bytes += bytes.len() as u64;
                 decoder.get_ref().limit.check(*sent_bytes, Encoding::Gzip)?;
                 decoder.write_all(&bytes).map_err(|error| decoder.get_mut().explain(&error))
@@ -155,9 +153,9 @@ impl Collector {
     }
 
     pub fn finish(self) -> Result<BufferedBody, Problem> {
-        let Buffer { first, rest, share, .. } = match self.0 {
-            Pieces::Plain(buffer) => buffer,
-            Pieces::Gzip { mut decoder, .. } => {
+        let Buffer { first, rest, share, .. } = match self {
+            Self::Plain(buffer) => buffer,
+            Self::Gzip { mut decoder, .. } => {
                 decoder.try_finish().map_err(|error| decoder.get_mut().explain(&error))?;
                 decoder.finish().map_err(|error| not_gzip(&error))?
             }
