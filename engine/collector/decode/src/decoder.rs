@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 /// The format that an input decodes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Decoder {
     /// Syslog messages in RFC 5424, RFC 3164 or a vendor's format.
@@ -13,7 +13,6 @@ pub enum Decoder {
     /// Lines of statsd or DogStatsD.
     Statsd,
     /// One JSON value per message.
-    #[default]
     Json,
     /// Plain text without a header. Records have only `source` and `message`.
     Text,

@@ -64,8 +64,8 @@ pub enum MetricType {
     Set,
 }
 
-/// The settings of one input. Start from [`Spec::new`], which also sets the limits.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// The settings of one input.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Spec {
     /// The format of the payloads.
     pub decoder: Decoder,
@@ -172,15 +172,37 @@ impl Spec {
     pub fn new(decoder: Decoder, topic: &str) -> Self {
         Self {
             decoder,
+            name: String::new(),
+            port: 0,
             topic: topic.to_owned(),
             topic_bytes_max: 255,
             event_bytes_max: 65_000,
+            extract: Vec::new(),
+            filter: None,
+            lookups: Vec::new(),
+            keep: Keep::All,
+            summaries: Vec::new(),
+            time_zone: TimeZone::default(),
+            time_zones: Vec::new(),
+            raw: false,
+            elements: Vec::new(),
+            default_sampling_rate: None,
+            default_sampling_rates: Vec::new(),
+            override_sampling_rate: None,
+            correct_clocks: false,
+            mark_copies: false,
+            mark_doubts: false,
+            external: None,
             flush: Duration::from_secs(10),
             max_series: 100_000,
             max_values: 900_000,
             percentiles: Percentile::DEFAULT.into(),
+            is_dogstatsd: false,
+            has_all_statistics: false,
+            names_sender: false,
+            repeat_idle: Vec::new(),
             keeps_invalid: true,
-            ..Self::default()
+            encoding: None,
         }
     }
 }
