@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn unusual_but_valid_names_are_not_mistakes() {
-        for name in ["events", "db.logs.events", "\"My. Events\"", "logs.\"a\"\"b\"", "my-events"] {
+        for name in ["events", "db.logs.events", "logs.My Events", "my-events"] {
             assert!(is_table_name(name), "{name}");
         }
         for origin in ["*", "http://[::1]", "http://[::1]:3000", "http://a.example:443", "https://xn--a.example"] {

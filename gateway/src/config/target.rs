@@ -334,18 +334,15 @@ impl PostgresTarget {
     }
 
     pub(super) fn mistake(&self) -> Option<String> {
-        let advice = r#"expected a name such as events, logs.events or '"My Events"'"#;
+        let advice = "expected a name without SQL quotes, such as events, logs.events or My Events";
         (!is_table_name(&self.table)).then(|| format!("postgres.table: {:?} is not a table name; {advice}", self.table))
     }
 }
 
-/// Returns whether `to_regclass` accepts a name: up to three identifiers, separated by dots and optionally quoted.
+/// Returns whether a name has up to three parts, separated by dots. The gateway quotes each part, so quotes of the
+/// operator's would become part of the name.
 pub(super) fn is_table_name(name: &str) -> bool {
-    // Replace each quoted section with a letter, because it may contain any character.
-    let sections: Vec<&str> = name.split('"').collect();
-    let plain = sections.iter().step_by(2).copied().collect::<Vec<_>>().join("q");
-    let is_identifier = |part: &str| part.split_whitespace().count() == 1;
-    !sections.len().is_multiple_of(2) && plain.split('.').count() <= 3 && plain.split('.').all(is_identifier)
+    name.split('.').count() <= 3 && name.split('.').all(|part| !part.trim().is_empty() && !part.contains('"'))
 }
 
 settings! {

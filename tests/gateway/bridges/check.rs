@@ -76,6 +76,7 @@ fn errors_that_need_no_server_are_found_and_show_no_password() {
         ("http: {url: 'http://127.0.0.1:1', headers: {Content-Encoding: gzip}}", "Content-Encoding"),
         ("postgres: {url: 'postgresql://127.0.0.1:1/d', table: ''}", "not a table name"),
         ("postgres: {url: 'postgresql://127.0.0.1:1/d', table: a.b.c.d}", "not a table name"),
+        ("postgres: {url: 'postgresql://127.0.0.1:1/d', table: '\"My Events\"'}", "without SQL quotes"),
         ("nats: {url: 'nats://127.0.0.1:1', subject: 'a..{1}'}", "empty token"),
         ("nats: {url: 'nats://127.0.0.1:1', subject: 'a.>'}", "wildcards"),
         ("nats: {url: 'nats://127.0.0.1:1', tls: {server_name: 'a b'}}", "server_name"),
