@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use eventstream_support::wait;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::count;
 use eventstream_tests::subscriber::Subscriber;
 use rustix::process::{Signal, kill_process};
@@ -47,6 +49,32 @@ fn members_on_several_nodes_get_each_replicated_event_once_and_their_own_nodes_e
     cluster.kill(second);
     publish(cluster.engine(leader), "orders/new", &[b"order 3"]);
     assert_eq!(payloads(&mut join(&cluster, first), 2), ["click 3", "order 3"]);
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+#[test]
+fn a_group_that_fails_over_gets_the_new_nodes_events_since_its_creation() {
+    let mut cluster = Cluster::of(3);
+    let first = cluster.leader();
+    let second = (first + 1) % 3;
+    let request = json!({"sub": 1, "filter": "#", "group": "audit"});
+    publish(cluster.engine(second), "clicks", &[b"before the group"]);
+    let mut member = Subscriber::subscribed(cluster.engine(first).tcp_port(), &request);
+    publish(cluster.engine(second), "clicks", &[b"click 1"]);
+    publish(cluster.engine(first), "orders/new", &[b"order 1"]);
+    assert_eq!(payloads(&mut member, 1), ["order 1"]);
+    member.unsubscribe(1);
+    // The node releases the position with its next renewal.
+    assert!(member.is_silent(Duration::from_secs(1)));
+
+    cluster.kill(first);
+    cluster.leader();
+    publish(cluster.engine(second), "orders/new", &[b"order 2"]);
+    publish(cluster.engine(second), "clicks", &[b"click 2"]);
+    let mut member = Subscriber::connect(cluster.engine(second).tcp_port());
+    // A new leader may not have loaded the positions yet.
+    assert!(wait::until(WAIT_TIMEOUT, 100, || member.request("$esc/subscribe", &request).is_ok()));
+    assert_eq!(payloads(&mut member, 3), ["click 1", "click 2", "order 2"]);
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
 

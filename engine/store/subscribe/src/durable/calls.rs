@@ -72,6 +72,8 @@ impl DurableConsumers {
             Ok(encode(&self.answer_claims(claims, now)?))
         } else if let Ok(query) = from_slice(request) {
             Ok(encode(&self.replicated_owners(query)))
+        } else if let Ok(query) = from_slice(request) {
+            Ok(encode(&self.leased_start(query)))
         } else if let Ok(seek) = from_slice(request) {
             Ok(encode(&self.seek_replicated(&seek, streams, now)?))
         } else {

@@ -65,7 +65,8 @@ pub(super) struct Consumer {
     pub moved: Option<MovedTopics>,
     /// The offset at which the consumer started, if a member created it in this run.
     pub created_at: Option<u64>,
-    /// The UNIX time at which a bridge with a journal created the consumer, or 0. It is stored like the owner.
+    /// The UNIX time at which a bridge with a journal created the consumer, or 0. For a leased position, the time from
+    /// which its name reads. It is stored like the owner.
     pub created_ns: u64,
     pub selections: Selections,
     /// The boundary of an edit that the current members do not know.

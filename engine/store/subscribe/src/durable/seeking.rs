@@ -84,6 +84,13 @@ impl DurableConsumers {
         let Some(id) = found.or(self.find(*kind, &leased.unwrap_or_default(), &[true])?) else { return Ok(None) };
         let next = self.offset_of(id, *to, streams)?;
         self.restart_part(id, next, (self.moved_ns(id) + 1).max(*moved_ns), streams);
+        if let Some(leased) = self.consumers.get_mut(&id).filter(|_| found.is_none()) {
+            leased.created_ns = match *to {
+                Destination::Earliest => 0,
+                Destination::End => *moved_ns,
+                Destination::TimeNs(time_ns) => time_ns,
+            };
+        }
         self.announce_move(id);
         self.save_due = Some(now);
         tracing::info!(target: LOG_TARGET, name, ?to, "an operator has moved a subscription in the replicated stream");

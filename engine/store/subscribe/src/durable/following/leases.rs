@@ -2,7 +2,8 @@
 //!
 //! Each node has its own follower, for its own streams. The cluster's leader stores one position in the replicated
 //! stream for all of them, as a consumer without members, and *leases* it to one node at a time. That node delivers
-//! from its copy of the stream, and reports its position with every renewal.
+//! from its copy of the stream, and reports its position with every renewal. The position's `created_ns` tells a node
+//! that is new to the name where to start in its own streams.
 //!
 //! - **Thread**: the delivery agent's runner, which polls for the leader's response.
 //! - **Invariant**: a node stops delivering before its lease can pass to another. The successor repeats only the
@@ -12,7 +13,7 @@ mod holder;
 
 use std::collections::HashMap;
 
-use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::clock::{Nanos, unix_now};
 use serde::{Deserialize, Serialize};
 
 use self::holder::Lease;
@@ -40,6 +41,12 @@ const MESSAGE_UNDONE_MAX: usize = 100_000;
 pub(in super::super) struct Request {
     node: u64,
     claims: Vec<Claim>,
+}
+
+/// A request for the time from which a name reads. It has the key of the name's leased position.
+#[derive(Serialize, Deserialize)]
+pub(in super::super) struct StartQuery {
+    start_of: (NameKind, String),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -121,7 +128,26 @@ pub(in super::super) fn leased_name(name: &str, stream: &str) -> String {
     format!("{name}@{stream}")
 }
 
+fn needs_leader(stream: &str, error: &str) -> Refusal {
+    let message =
+        format!("the filter includes the stream `{stream}`, whose position needs the cluster's leader: {error}");
+    Refusal::new(NOT_LEADER, message)
+}
+
 impl DurableConsumers {
+    /// Returns the UNIX time from which a name reads, if another node has created it.
+    pub(super) fn start_on_other_nodes(&self, joining: &Joining<'_>, stream: &str) -> Result<Option<u64>, Refusal> {
+        let query = StartQuery { start_of: (joining.kind(), leased_name(&joining.options.name, stream)) };
+        match self.is_leader() {
+            true => Ok(self.leased_start(query)),
+            false => self.call_leader(&query).map_err(|error| needs_leader(stream, &error)),
+        }
+    }
+
+    pub(in super::super) fn leased_start(&self, StartQuery { start_of: (kind, name) }: StartQuery) -> Option<u64> {
+        Some(self.consumers[&self.id_of(kind, true, &name)?].created_ns)
+    }
+
     /// Returns the ID of a leased position on the leader.
     pub(in super::super) fn leased_id(&self, kind: NameKind, name: &str, stream: &str) -> Option<u32> {
         self.id_of(kind, true, &leased_name(name, stream))
@@ -200,12 +226,7 @@ impl DurableConsumers {
                 ),
             )),
             Ok(_) => Ok(()),
-            Err(error) => Err(Refusal::new(
-                NOT_LEADER,
-                format!(
-                    "the filter includes the stream `{stream}`, whose position needs the cluster's leader: {error}"
-                ),
-            )),
+            Err(error) => Err(needs_leader(&stream, error)),
         }
     }
 
@@ -236,11 +257,11 @@ impl DurableConsumers {
     pub(in super::super) fn delete_lease(&mut self, id: u32, now: Nanos) -> Result<(), String> {
         let Some(claim) = self.claim(id) else { return Ok(()) };
         let Saved { kind, name, stream, .. } = claim.position.clone();
-        let needs_leader = |error| format!("deleting {name} needs the cluster's leader: {error}");
-        match self.claim_now(vec![claim], now).map_err(needs_leader)?[..] {
+        let explain = |error| format!("deleting {name} needs the cluster's leader: {error}");
+        match self.claim_now(vec![claim], now).map_err(explain)?[..] {
             [Answer::Withheld] => Err(format!("{name} is in use on another node; disconnect its clients first")),
             [Answer::Differs] => Ok(()),
-            _ => self.delete_replicated(kind, leased_name(&name, &stream)).map_err(needs_leader),
+            _ => self.delete_replicated(kind, leased_name(&name, &stream)).map_err(explain),
         }
     }
 
@@ -365,7 +386,7 @@ impl DurableConsumers {
         }
         let (id, new) = match known {
             Some(id) => (id, Some(new)),
-            None => (self.insert(new, now), None),
+            None => (self.insert(Consumer { created_ns: unix_now(), ..new }, now), None),
         };
         let settings = |it: &Consumer| (it.filter.clone(), it.payload_filter.clone(), it.classes, it.by_topic);
         if new.as_ref().is_some_and(|new| settings(new) != settings(&self.consumers[&id])) {
@@ -383,8 +404,8 @@ impl DurableConsumers {
         let lease = self.following.leases.holders.entry(id).or_insert_with(|| Lease::new(known.is_some(), now));
         let (counts, is_held) = lease.decide(node, claim, (stored.next, end_offset), now);
         if let Some(new) = new.filter(|new| counts && new.moved_ns >= stored.moved_ns && saved(new) != stored) {
-            let owner = self.consumers[&id].owner.clone();
-            self.consumers.insert(id, Consumer { owner, ..new });
+            let old = &self.consumers[&id];
+            self.consumers.insert(id, Consumer { owner: old.owner.clone(), created_ns: old.created_ns, ..new });
         }
         match is_held {
             Some(true) => {

@@ -14,9 +14,9 @@ use eventstream_metrics::Counters;
 use eventstream_storage::TopicFilter;
 use eventstream_storage::log::View;
 
-use super::super::consumer::{Consumer, made, restored, saved, start};
+use super::super::consumer::{Consumer, made, offset_at, restored, saved, start};
 use super::super::owners::KINDS;
-use super::super::{DurableConsumers, Joining};
+use super::super::{Destination, DurableConsumers, Joining};
 use super::Follower;
 use crate::frames::Refusal;
 use crate::request::{StartFrom, Subscribe};
@@ -101,8 +101,17 @@ impl DurableConsumers {
         };
         // Reversed, so that the default stream is the first part, as it is for other consumers.
         let names = current.iter().rev().copied().chain(follower.left_at.keys().map(String::as_str));
-        let starts =
-            names.filter_map(|name| streams.named(name)).map(|view| Ok((view, self.first_offset(joining, view)?)));
+        let since_ns = match leased_stream {
+            Some(stream) if matches!(asked.from, StartFrom::Live | StartFrom::Latest) => {
+                self.start_on_other_nodes(joining, stream)?
+            }
+            _ => None,
+        };
+        let first_offset = |view| match since_ns {
+            Some(time_ns) => offset_at(view, Destination::TimeNs(time_ns)),
+            None => self.first_offset(joining, view),
+        };
+        let starts = names.filter_map(|name| streams.named(name)).map(|view| Ok((view, first_offset(view)?)));
         let starts = starts.collect::<Result<Vec<_>, Refusal>>()?;
         let ((view, next), others) = starts.split_first().ok_or_else(no_topics)?;
         self.check_creation(joining, counters)?;
