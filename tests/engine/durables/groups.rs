@@ -158,6 +158,7 @@ fn a_deleted_groups_dead_letter_is_kept_if_it_would_be_a_duplicate() {
     let ended = engine.drain();
     ended.assert_balanced();
     assert_eq!((ended.count("/dlq/received"), ended.count("/dlq/held")), (1, 1));
+    assert!(ended.log.iter().any(|line| line.contains("replay them after dedup.window_ms")), "{:#?}", ended.log);
 }
 
 #[test]

@@ -251,7 +251,16 @@ impl Replayer {
         let of_group = self.underway[number as usize].is_some_and(|underway| underway.of_group);
         match (ack.told.ended(), ack.told.is_duplicate()) {
             // The event is a duplicate of its own log record, so the group will not receive it.
-            (Ended::Well, true) if of_group => self.status.kept += 1,
+            (Ended::Well, true) if of_group => {
+                self.status.kept += 1;
+                if !std::mem::replace(&mut self.to_groups.has_duplicates, true) {
+                    tracing::warn!(
+                        target: LOG_TARGET,
+                        "dead letters stay in the queue: their group or log record is gone, and as new events they are \
+                         duplicates. Create the group again, or replay them after dedup.window_ms"
+                    );
+                }
+            }
             (Ended::Well, duplicate) => {
                 *if duplicate { &mut self.status.duplicate } else { &mut self.status.processed } += 1;
                 self.removals.push_back(Removal { was, after: None });

@@ -28,6 +28,8 @@ pub(super) struct ToGroups {
     refused: VecDeque<ReturnedLetter>,
     /// The groups that this replay has sent any to.
     groups: HashSet<String>,
+    /// Whether deduplication has dropped a refused one in this replay.
+    pub has_duplicates: bool,
     /// For each dead letter without an origin, the number of equal ones after it, unless that is 0.
     later_equal_counts: Option<HashMap<u64, usize>>,
 }
