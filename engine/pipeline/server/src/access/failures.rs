@@ -8,6 +8,9 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use eventstream_text::network;
+use eventstream_text::throttle::Throttle;
+
+const LOG_TARGET: &str = "eventstream::access::failures";
 
 const WINDOW: Duration = Duration::from_secs(60);
 /// Maximum number of tracked addresses. Tracking more would not help, because a client with this many addresses can
@@ -19,10 +22,11 @@ struct FailureCount {
     since: Instant,
 }
 
-/// The failure counts, shared by all threads that authenticate clients.
+/// The failure counts and the log rate limit, shared by all threads that authenticate clients.
 #[derive(Default)]
 pub(crate) struct Failures {
     addresses: HashMap<IpAddr, FailureCount>,
+    refusal_log: Throttle<60>,
 }
 
 impl Failures {
@@ -45,6 +49,14 @@ impl Failures {
             *failed = FailureCount { count: 0, since: now };
         }
         failed.count = failed.count.saturating_add(1);
+    }
+
+    /// Logs a refused client, at most once per minute. Without the limit, any host that can reach a port could flood
+    /// the log.
+    pub fn log_refusal(&self, client: Option<IpAddr>, why: &str) {
+        let Some(since_last_message) = self.refusal_log.allows_with_count() else { return };
+        let client = client.map_or_else(|| "unknown".to_owned(), |client| client.to_canonical().to_string());
+        tracing::warn!(target: LOG_TARGET, %client, since_last_message, "refused a client: {why}");
     }
 }
 

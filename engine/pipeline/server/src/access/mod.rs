@@ -44,7 +44,6 @@ pub use token::Token;
 pub(crate) use token::hash_of;
 
 const LOG_TARGET: &str = "eventstream::access";
-const FAILURES_LOG_TARGET: &str = "eventstream::access::failures";
 
 /// The credential that a client has presented.
 #[derive(Clone, Default)]
@@ -153,7 +152,6 @@ pub struct AccessControl {
     failures: Mutex<Failures>,
     counters: Mutex<Counters>,
     block: Arc<CounterBlock>,
-    refusal_log: Throttle<60>,
     refused_event_log: Throttle<60>,
 }
 
@@ -175,7 +173,6 @@ impl AccessControl {
             failures: Mutex::default(),
             block: counters.block(),
             counters: Mutex::new(counters),
-            refusal_log: Throttle::default(),
             refused_event_log: Throttle::default(),
         })
     }
@@ -232,25 +229,28 @@ impl AccessControl {
     pub fn authenticate(&self, token: &str, from: Option<IpAddr>) -> Result<(Credential, Arc<Identity>), Denied> {
         let limit = self.directory.load().max_failures;
         if lock(&self.failures).are_too_many(from, limit, Instant::now()) {
-            self.refused(from, "too many failed authentication attempts from the client's address");
+            lock(&self.failures).log_refusal(from, "too many failed authentication attempts from the client's address");
+            self.count_failure();
             return Err(Denied::TooManyFailures);
         }
         let credential = Credential::Token(hash_of(token));
-        let Some(identity) = self.identify(&credential) else {
-            lock(&self.failures).add(from, Instant::now());
-            self.refused(from, "authentication failed: the token does not match any user");
-            return Err(Denied::UnknownToken);
-        };
-        Ok((credential, identity))
+        match self.identify(&credential) {
+            Some(identity) => Ok((credential, identity)),
+            None => {
+                lock(&self.failures).add(from, Instant::now());
+                self.refused(from, "authentication failed: the token does not match any user");
+                Err(Denied::UnknownToken)
+            }
+        }
     }
 
-    /// Counts a client that was refused because it is not authenticated. Logs at most one per minute, because any host
-    /// that can reach a port could otherwise flood the log.
+    /// Logs and counts a client that was refused because it is not authenticated.
     pub fn refused(&self, from: Option<IpAddr>, why: &str) {
-        if let Some(since_last_message) = self.refusal_log.allows_with_count() {
-            let client = from.map_or_else(|| "unknown".to_owned(), |client| client.to_canonical().to_string());
-            tracing::warn!(target: FAILURES_LOG_TARGET, %client, since_last_message, "refused a client: {why}");
-        }
+        lock(&self.failures).log_refusal(from, why);
+        self.count_failure();
+    }
+
+    fn count_failure(&self) {
         let mut counters = lock(&self.counters);
         counters.add(Counter::AUTH_FAILURES, 1);
         counters.flush();
