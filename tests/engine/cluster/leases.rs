@@ -79,6 +79,30 @@ fn a_group_that_fails_over_gets_the_new_nodes_events_since_its_creation() {
 }
 
 #[test]
+fn a_names_start_and_its_moves_apply_on_every_node() {
+    let cluster = Cluster::of(3);
+    let leader = cluster.leader();
+    let [first, second] = [1, 2].map(|step| cluster.engine((leader + step) % 3));
+    publish(second, "clicks", &[b"old"]);
+    let cases = [
+        ("history", "earliest", None, "live", &["old"][..]),
+        ("news", "live", None, "earliest", &[]),
+        ("skipped", "earliest", Some("end"), "earliest", &[]),
+        ("rewound", "live", Some("earliest"), "live", &["old"]),
+    ];
+    for (name, created_at, moved_to, joined_at, expected) in cases {
+        let request = |start| json!({"sub": 1, "filter": "#", "group": name, "start": start});
+        Subscriber::subscribed(first.tcp_port(), request(created_at)).unsubscribe(1);
+        if let Some(place) = moved_to {
+            first.ask(&["subscriptions", "move", name, "--to", place]);
+        }
+        let mut member = Subscriber::subscribed(second.tcp_port(), request(joined_at));
+        assert_eq!(payloads(&mut member, expected.len()), expected, "{name}");
+    }
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+#[test]
 fn a_takeover_on_another_node_gets_exactly_the_unacknowledged_events() {
     let cluster = Cluster::of(3);
     let leader = cluster.leader();

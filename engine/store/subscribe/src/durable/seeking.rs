@@ -26,6 +26,17 @@ pub enum Destination {
     TimeNs(u64),
 }
 
+impl Destination {
+    /// Returns the place as a UNIX time. That is never 0, which stands for an unknown time.
+    pub(super) fn time_ns(self, now_ns: u64) -> u64 {
+        match self {
+            Self::Earliest => 1,
+            Self::End => now_ns,
+            Self::TimeNs(time_ns) => time_ns.max(1),
+        }
+    }
+}
+
 /// A request for the leader to move a name's position in the replicated stream.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Seek {
@@ -85,11 +96,7 @@ impl DurableConsumers {
         let next = self.offset_of(id, *to, streams)?;
         self.restart_part(id, next, (self.moved_ns(id) + 1).max(*moved_ns), streams);
         if let Some(leased) = self.consumers.get_mut(&id).filter(|_| found.is_none()) {
-            leased.created_ns = match *to {
-                Destination::Earliest => 0,
-                Destination::End => *moved_ns,
-                Destination::TimeNs(time_ns) => time_ns,
-            };
+            leased.created_ns = to.time_ns(*moved_ns);
         }
         self.announce_move(id);
         self.save_due = Some(now);

@@ -13,7 +13,7 @@ mod holder;
 
 use std::collections::HashMap;
 
-use eventstream_core::runtime::clock::{Nanos, unix_now};
+use eventstream_core::runtime::clock::Nanos;
 use serde::{Deserialize, Serialize};
 
 use self::holder::Lease;
@@ -59,6 +59,8 @@ struct Claim {
     owner: Option<String>,
     /// If set, the claim is only for a position of this user.
     required_owner: Option<String>,
+    /// The UNIX time from which a new name reads, or 0.
+    start_ns: u64,
     was_held: bool,
     is_wanted: bool,
     /// Whether all members have timed out.
@@ -135,7 +137,7 @@ fn needs_leader(stream: &str, error: &str) -> Refusal {
 }
 
 impl DurableConsumers {
-    /// Returns the UNIX time from which a name reads, if another node has created it.
+    /// Returns the UNIX time from which a name reads, if another node has created it and that time is known.
     pub(super) fn start_on_other_nodes(&self, joining: &Joining<'_>, stream: &str) -> Result<Option<u64>, Refusal> {
         let query = StartQuery { start_of: (joining.kind(), leased_name(&joining.options.name, stream)) };
         match self.is_leader() {
@@ -145,7 +147,7 @@ impl DurableConsumers {
     }
 
     pub(in super::super) fn leased_start(&self, StartQuery { start_of: (kind, name) }: StartQuery) -> Option<u64> {
-        Some(self.consumers[&self.id_of(kind, true, &name)?].created_ns)
+        Some(self.consumers[&self.id_of(kind, true, &name)?].created_ns).filter(|time_ns| *time_ns > 0)
     }
 
     /// Returns the ID of a leased position on the leader.
@@ -195,6 +197,7 @@ impl DurableConsumers {
             payload_filter: first.payload_filter.clone(),
             owner: first.owner.clone(),
             required_owner: follower.required_owner.clone(),
+            start_ns: follower.start_ns,
             was_held,
             is_wanted,
             is_stalled: member_count > 0 && !is_dead_lettering && follower.parts.iter().any(is_late),
@@ -386,7 +389,7 @@ impl DurableConsumers {
         }
         let (id, new) = match known {
             Some(id) => (id, Some(new)),
-            None => (self.insert(Consumer { created_ns: unix_now(), ..new }, now), None),
+            None => (self.insert(Consumer { created_ns: claim.start_ns, ..new }, now), None),
         };
         let settings = |it: &Consumer| (it.filter.clone(), it.payload_filter.clone(), it.classes, it.by_topic);
         if new.as_ref().is_some_and(|new| settings(new) != settings(&self.consumers[&id])) {

@@ -9,12 +9,12 @@
 
 use std::sync::Arc;
 
-use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::clock::{Nanos, unix_now};
 use eventstream_metrics::Counters;
 use eventstream_storage::TopicFilter;
 use eventstream_storage::log::View;
 
-use super::super::consumer::{Consumer, made, offset_at, restored, saved, start};
+use super::super::consumer::{Consumer, made, restored, saved, start};
 use super::super::owners::KINDS;
 use super::super::{Destination, DurableConsumers, Joining};
 use super::Follower;
@@ -91,27 +91,29 @@ impl DurableConsumers {
         }
         let current = joining.first_streams();
         let leased_stream = streams.replicated_name().filter(|name| current.len() > 1 && current.contains(name));
+        // A name has one start, whichever node its members connect to.
+        let start_ns = leased_stream.map_or(Ok(None), |stream| self.start_on_other_nodes(joining, stream))?;
+        let from = start_ns.map_or_else(|| asked.from.clone(), StartFrom::Time);
+        let asked = &Subscribe { from, ..(*asked).clone() };
+        let joining = &Joining { asked, ..*joining };
+        let destination = match asked.from {
+            StartFrom::Earliest => Destination::Earliest,
+            StartFrom::Time(time_ns) => Destination::TimeNs(time_ns),
+            _ => Destination::End,
+        };
         let earlier = streams.of_filter(&asked.filter).into_iter().flat_map(|name| self.earlier(asked, name, streams));
         let earlier = earlier.map(|(view, _)| (view.stream.clone(), view.end_offset()));
         let follower = Follower {
             left_at: earlier.filter(|(name, _)| joining.reads(name) && !current.contains(&&**name)).collect(),
             barriers: self.barriers(&asked.filter, streams),
             required_owner: joining.required_owner().map(str::to_owned),
+            start_ns: destination.time_ns(unix_now()),
             ..Follower::default()
         };
         // Reversed, so that the default stream is the first part, as it is for other consumers.
         let names = current.iter().rev().copied().chain(follower.left_at.keys().map(String::as_str));
-        let since_ns = match leased_stream {
-            Some(stream) if matches!(asked.from, StartFrom::Live | StartFrom::Latest) => {
-                self.start_on_other_nodes(joining, stream)?
-            }
-            _ => None,
-        };
-        let first_offset = |view| match since_ns {
-            Some(time_ns) => offset_at(view, Destination::TimeNs(time_ns)),
-            None => self.first_offset(joining, view),
-        };
-        let starts = names.filter_map(|name| streams.named(name)).map(|view| Ok((view, first_offset(view)?)));
+        let starts =
+            names.filter_map(|name| streams.named(name)).map(|view| Ok((view, self.first_offset(joining, view)?)));
         let starts = starts.collect::<Result<Vec<_>, Refusal>>()?;
         let ((view, next), others) = starts.split_first().ok_or_else(no_topics)?;
         self.check_creation(joining, counters)?;

@@ -105,6 +105,9 @@ struct Follower {
     /// The latest member's user, unless it is given the name. The leader leases only that user's position to this node.
     #[serde(skip)]
     required_owner: Option<String>,
+    /// The UNIX time from which the name reads, if a member created it in this run.
+    #[serde(skip)]
+    start_ns: u64,
     /// The time until which this node may deliver that part, if it holds the lease.
     #[serde(skip)]
     leased_until: Nanos,

@@ -73,6 +73,7 @@ mod tests {
             payload_filter: None,
             owner: None,
             required_owner: None,
+            start_ns: 0,
             was_held: words.contains("held"),
             is_wanted: words.contains("wanted"),
             is_stalled: words.contains("stalled"),
