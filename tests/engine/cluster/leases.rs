@@ -85,19 +85,20 @@ fn a_names_start_and_its_moves_apply_on_every_node() {
     let [first, second] = [1, 2].map(|step| cluster.engine((leader + step) % 3));
     publish(second, "clicks", &[b"old"]);
     let cases = [
-        ("history", "earliest", None, "live", &["old"][..]),
-        ("news", "live", None, "earliest", &[]),
-        ("skipped", "earliest", Some("end"), "earliest", &[]),
-        ("rewound", "live", Some("earliest"), "live", &["old"]),
+        ("history", "earliest", None, "live", "old"),
+        ("news", "live", None, "earliest", "news"),
+        ("skipped", "earliest", Some("end"), "earliest", "skipped"),
+        ("rewound", "live", Some("earliest"), "live", "old"),
     ];
-    for (name, created_at, moved_to, joined_at, expected) in cases {
+    for (name, created_at, moved_to, joined_at, first_payload) in cases {
         let request = |start| json!({"sub": 1, "filter": "#", "group": name, "start": start});
         Subscriber::subscribed(first.tcp_port(), request(created_at)).unsubscribe(1);
         if let Some(place) = moved_to {
             first.ask(&["subscriptions", "move", name, "--to", place]);
         }
         let mut member = Subscriber::subscribed(second.tcp_port(), request(joined_at));
-        assert_eq!(payloads(&mut member, expected.len()), expected, "{name}");
+        publish(second, "clicks", &[name.as_bytes()]);
+        assert_eq!(member.next_event().unwrap().payload, first_payload.as_bytes(), "{name}");
     }
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
