@@ -23,6 +23,14 @@ fn payloads(member: &mut Subscriber, count: usize) -> Vec<String> {
     all
 }
 
+/// Subscribes, and tries again like a client while a new leader is not ready.
+fn join_patiently(port: u16, request: &Value) -> Subscriber {
+    let mut member = Subscriber::connect(port);
+    let mut join = || member.request("$esc/subscribe", request);
+    assert!(wait::until(WAIT_TIMEOUT, 100, || join().inspect_err(|it| assert_eq!(it["code"], "not_leader")).is_ok()));
+    member
+}
+
 #[test]
 fn members_on_several_nodes_get_each_replicated_event_once_and_their_own_nodes_events() {
     let mut cluster = Cluster::of(3);
@@ -59,7 +67,7 @@ fn a_group_that_fails_over_gets_the_new_nodes_events_since_its_creation() {
     let second = (first + 1) % 3;
     let request = json!({"sub": 1, "filter": "#", "group": "audit"});
     publish(cluster.engine(second), "clicks", &[b"before the group"]);
-    let mut member = Subscriber::subscribed(cluster.engine(first).tcp_port(), &request);
+    let mut member = join_patiently(cluster.engine(first).tcp_port(), &request);
     publish(cluster.engine(second), "clicks", &[b"click 1"]);
     publish(cluster.engine(first), "orders/new", &[b"order 1"]);
     assert_eq!(payloads(&mut member, 1), ["order 1"]);
@@ -71,9 +79,7 @@ fn a_group_that_fails_over_gets_the_new_nodes_events_since_its_creation() {
     cluster.leader();
     publish(cluster.engine(second), "orders/new", &[b"order 2"]);
     publish(cluster.engine(second), "clicks", &[b"click 2"]);
-    let mut member = Subscriber::connect(cluster.engine(second).tcp_port());
-    // A new leader may not have loaded the positions yet.
-    assert!(wait::until(WAIT_TIMEOUT, 100, || member.request("$esc/subscribe", &request).is_ok()));
+    let mut member = join_patiently(cluster.engine(second).tcp_port(), &request);
     assert_eq!(payloads(&mut member, 3), ["click 1", "click 2", "order 2"]);
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
@@ -92,11 +98,11 @@ fn a_names_start_and_its_moves_apply_on_every_node() {
     ];
     for (name, created_at, moved_to, joined_at, first_payload) in cases {
         let request = |start| json!({"sub": 1, "filter": "#", "group": name, "start": start});
-        Subscriber::subscribed(first.tcp_port(), request(created_at)).unsubscribe(1);
+        join_patiently(first.tcp_port(), &request(created_at)).unsubscribe(1);
         if let Some(place) = moved_to {
             first.ask(&["subscriptions", "move", name, "--to", place]);
         }
-        let mut member = Subscriber::subscribed(second.tcp_port(), request(joined_at));
+        let mut member = join_patiently(second.tcp_port(), &request(joined_at));
         publish(second, "clicks", &[name.as_bytes()]);
         assert_eq!(member.next_event().unwrap().payload, first_payload.as_bytes(), "{name}");
     }
