@@ -134,6 +134,15 @@ pub struct Founding {
     /// The current members, if the responding node is a member.
     #[prost(message, optional, tag = "6")]
     pub members: ::core::option::Option<Membership>,
+    /// In a request: a secret that the called node is to store, unless it has an agreed one.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub offered_secret: ::prost::bytes::Bytes,
+    /// In a response: whether the node stores offers. It does unless it uses TLS, or is of 0.6.0.
+    #[prost(bool, tag = "8")]
+    pub accepts_secret: bool,
+    /// In a response: the SHA-256 digest of the node's agreed secret, if it has one.
+    #[prost(bytes = "bytes", tag = "9")]
+    pub secret_digest: ::prost::bytes::Bytes,
 }
 /// Members of a cluster.
 #[derive(Clone, PartialEq, ::prost::Message)]

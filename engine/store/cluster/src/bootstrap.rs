@@ -4,7 +4,8 @@
 //! then polls the others until one of them reports a cluster. The node with the lowest id creates the cluster once it
 //! has every directory id, so only one initial membership can exist.
 //!
-//! A node that is added later polls in the same way, until a member reports that the node has been added.
+//! A node that is added later polls in the same way, until a member reports that the node has been added. Without TLS,
+//! the same polls give the nodes the cluster's [`Secret`].
 //!
 //! - **Thread**: blocks the calling thread. Connections run on a separate thread.
 //! - **Invariant**: a node that has lost its directory cannot rejoin as the same member, because the others remember
@@ -18,7 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
-use tokio::time::timeout;
+use tokio_stream::StreamExt as _;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -26,13 +27,13 @@ use crate::Directory;
 use crate::format::{IDENTITY_FILE, Identity, Member, State, Tip, seal, unseal};
 use crate::log::create;
 use crate::random::random_number;
-use crate::transport::call::ask_founding;
-use crate::transport::connection::{HANDSHAKE_TIMEOUT, listen, new_runtime};
+use crate::transport::connection::{PeerAdmission, listen, new_runtime};
+use crate::transport::sharing::{Responses, poll};
 use crate::transport::wire::peer_server::{Peer, PeerServer};
 use crate::transport::wire::{
     ForwardAnswer, ForwardFrame, Founding, Hello, Membership, NodeState, Operation, RaftFrame,
 };
-use crate::transport::{MemberHosts, PROTOCOL, PeerTls};
+use crate::transport::{MemberHosts, PROTOCOL, PeerTls, Secret};
 
 pub use crate::format::FIRST_EPOCH;
 
@@ -89,8 +90,8 @@ pub fn bootstrap(
     is_wanted: &dyn Fn() -> bool,
     report: &mut dyn FnMut(&str),
 ) -> Result<(), BootstrapError> {
-    let BootstrapOptions { directory, node, nodes, listener, tls } = options;
-    let mut disk = Directory::new(&directory)?;
+    let BootstrapOptions { directory: directory_path, node, nodes, listener, tls } = options;
+    let mut disk = Directory::new(&directory_path)?;
     if disk.length(IDENTITY_FILE).is_ok() {
         return Ok(());
     }
@@ -102,7 +103,8 @@ pub fn bootstrap(
     let founded = if known.cluster == 0 {
         let nodes = nodes.clone().into_iter().collect();
         let ours = Founding { protocol: PROTOCOL, node, directory, nodes, ..Founding::default() };
-        match agree(&ours, listener, tls, is_wanted, report)? {
+        let secret = Secret::open(&directory_path, tls.is_some())?.into();
+        match agree(&ours, listener, tls, secret, is_wanted, report)? {
             Agreement::Bootstrapped(founded) => {
                 founded.write(&mut disk)?;
                 founded
@@ -128,15 +130,18 @@ fn agree(
     ours: &Founding,
     listener: TcpListener,
     tls: Option<PeerTls>,
+    secret: Arc<Secret>,
     is_wanted: &dyn Fn() -> bool,
     report: &mut dyn FnMut(&str),
 ) -> Result<Agreement, BootstrapError> {
     let runtime = new_runtime()?;
     let own_address = ours.nodes.get(&ours.node).cloned().unwrap_or_default();
     let listed = BTreeSet::from_iter(ours.nodes.values().cloned());
-    let hosts = MemberHosts::new(own_address.clone(), move || listed.clone());
-    let connections = listen(&runtime, listener, tls.clone(), hosts, Arc::default())?;
-    runtime.spawn(Server::builder().serve_with_incoming(PeerServer::new(BootstrapService(ours.clone())), connections));
+    let hosts = MemberHosts::new(own_address, move || listed.clone());
+    let admission = PeerAdmission { node: ours.node, tls: tls.clone(), hosts, secret: secret.clone() };
+    let [unproven, proven] = listen(&runtime, listener, admission, Arc::default())?;
+    let service = PeerServer::new(BootstrapService { ours: ours.clone(), secret: secret.clone() });
+    runtime.spawn(Server::builder().serve_with_incoming(service, unproven.merge(proven)));
     let mut reported = String::new();
     let wait_until = |is_done: &dyn Fn() -> bool| {
         while is_wanted() && !is_done() {
@@ -144,25 +149,12 @@ fn agree(
         }
     };
     let agreed = loop {
-        let others = ours.nodes.iter().filter(|(node, _)| **node != ours.node);
-        let ask = |(node, address): (&u64, &String)| {
-            let asking = ask_founding(tls.clone(), own_address.clone(), address.clone(), ours.clone());
-            (*node, runtime.spawn(async { timeout(HANDSHAKE_TIMEOUT, asking).await }))
-        };
-        let asked: Vec<_> = others.map(ask).collect();
-        wait_until(&|| asked.iter().all(|(_, asked)| asked.is_finished()));
+        let polling = runtime.spawn(poll(tls.clone(), secret.clone(), ours.clone()));
+        wait_until(&|| polling.is_finished());
         if !is_wanted() {
             break Err(BootstrapError::Cancelled);
         }
-        let answers = asked.into_iter().map(|(node, asked)| {
-            let answer = match runtime.block_on(asked) {
-                Ok(Ok(answer)) => answer,
-                Ok(Err(_)) => Err("it is not responding".to_owned()),
-                Err(error) => Err(error.to_string()),
-            };
-            (node, answer)
-        });
-        match next(ours, &answers.collect()) {
+        match next(ours, &runtime.block_on(polling).map_err(io::Error::from)?) {
             BootstrapStep::Agreed(agreed) => break Ok(agreed),
             BootstrapStep::Refused(why) => break Err(BootstrapError::Refused(why)),
             BootstrapStep::Wait(why) => {
@@ -195,7 +187,7 @@ enum BootstrapStep {
 }
 
 /// Decides the next bootstrap step from the other nodes' responses.
-fn next(ours: &Founding, others: &BTreeMap<u64, Result<Founding, String>>) -> BootstrapStep {
+fn next(ours: &Founding, others: &Responses) -> BootstrapStep {
     let node = ours.node;
     let answers = || others.values().flatten();
     let has_us = |membership: &&Membership| membership.directories.get(&node) == Some(&ours.directory);
@@ -249,7 +241,10 @@ fn next(ours: &Founding, others: &BTreeMap<u64, Result<Founding, String>>) -> Bo
 }
 
 /// Serves requests from other nodes until the cluster exists.
-struct BootstrapService(Founding);
+struct BootstrapService {
+    ours: Founding,
+    secret: Arc<Secret>,
+}
 
 type Nothing<T> = tokio_stream::Empty<Result<T, Status>>;
 
@@ -266,8 +261,8 @@ impl Peer for BootstrapService {
         Err(Status::unavailable("this node is not a cluster member yet"))
     }
 
-    async fn found(&self, _: Request<Founding>) -> Result<Response<Founding>, Status> {
-        Ok(Response::new(self.0.clone()))
+    async fn found(&self, request: Request<Founding>) -> Result<Response<Founding>, Status> {
+        self.secret.respond(request.get_ref(), self.ours.clone()).await.map(Response::new)
     }
 
     async fn operate(&self, _: Request<Operation>) -> Result<Response<NodeState>, Status> {
@@ -284,7 +279,7 @@ mod tests {
         Founding { protocol: PROTOCOL, node, directory: 10 * node, nodes, ..Founding::default() }
     }
 
-    fn others(node: u64) -> BTreeMap<u64, Result<Founding, String>> {
+    fn others(node: u64) -> Responses {
         (1..=3).filter(|other| *other != node).map(|other| (other, Ok(peer_state(other)))).collect()
     }
 

@@ -51,8 +51,8 @@ use crate::node::{Change, Claim, NodeOptions, Place, Refused, Role, Stopped};
 use crate::transport::wire::operation::What;
 use crate::transport::wire::{Hello, Membership};
 use crate::transport::{
-    Arrival, ForwardedEvents, Forwarder, Notify, Operated, Operator, PeerTls, Started, Transport, TransportOptions,
-    out_of_service,
+    Arrival, ForwardedEvents, Forwarder, Notify, Operated, Operator, PeerTls, Secret, Started, Transport,
+    TransportOptions, out_of_service,
 };
 use commit_notices::CommitNotices;
 use disk_thread::DiskThread;
@@ -298,7 +298,9 @@ fn open_and_run<R: Records + Clone>(
         }
     });
     let known = members.clone();
-    let transport = TransportOptions { listener, tls, hello, members, founded, entry_bytes_max, seed, notify, operate };
+    let secret = Secret::open(&directory, tls.is_some())?;
+    let transport =
+        TransportOptions { listener, tls, secret, hello, members, founded, entry_bytes_max, seed, notify, operate };
     let Started { transport, mut peers, forwarder, operator, forwarded } = Transport::start(transport, to_inbox)?;
     peers.follow(&known, None);
     let status = Arc::new(ArcSwap::from_pointee(match &node {

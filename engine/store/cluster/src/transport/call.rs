@@ -7,26 +7,28 @@ use hyper_util::rt::TokioIo;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use super::connection::{PeerTls, connect};
+use super::connection::{Connection, PeerTls, connect};
 use super::hello::rejection_reason;
 use super::wire::peer_client::PeerClient;
 use super::wire::{Founding, Hello};
-use super::{PROBE_INTERVAL, PROBE_TIMEOUT, TransportState};
+use super::{PROBE_INTERVAL, PROBE_TIMEOUT, TransportState, proof};
 
 /// Backoff after the first failure. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff, which bounds the delay before reconnecting to a restarted node.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// Opens a connection for one call. The error is a message for the operator.
-async fn open(tls: Option<PeerTls>, own_address: &str, address: &str) -> Result<Channel, String> {
+/// The reason for a closed connection without TLS.
+const CLOSED: &str = "the peer closed the connection. Without cluster.tls, it serves only the addresses in its \
+                      cluster.nodes, and nodes that were added with `eventstream cluster add`";
+
+/// Starts HTTP/2 on a connection, for one call. Connecting first keeps the channel from hiding the cause of a failure.
+async fn channel(connection: Box<dyn Connection>, address: &str) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|_| format!("{address} is not a valid address"))?
         .http2_keep_alive_interval(PROBE_INTERVAL)
         .keep_alive_timeout(PROBE_TIMEOUT)
         .keep_alive_while_idle(true);
-    // Connect outside the channel, which would hide the cause of a failure.
-    let connection = connect(tls, own_address, address).await.map_err(|error| error.to_string())?;
     let mut connection = Some(TokioIo::new(connection));
     let connector = tower::service_fn(move |_| {
         let connection = connection.take().ok_or("a connection cannot be reused for a second call");
@@ -43,7 +45,8 @@ pub async fn ask_founding(
     ours: Founding,
 ) -> Result<Founding, String> {
     let has_tls = tls.is_some();
-    let called = PeerClient::new(open(tls, &own_address, &address).await?).found(ours).await;
+    let connection = connect(tls, &own_address, &address).await.map_err(|error| error.to_string())?;
+    let called = PeerClient::new(channel(connection, &address).await?).found(ours).await;
     called.map(tonic::Response::into_inner).map_err(|status| explain(&status, has_tls))
 }
 
@@ -53,26 +56,39 @@ pub(super) fn explain(status: &Status, has_tls: bool) -> String {
     if has_tls || std::error::Error::source(status).is_none() {
         return status.message().to_owned();
     }
-    "the peer closed the connection. Without cluster.tls, it serves only the addresses in its cluster.nodes, and nodes \
-     that were added with `eventstream cluster add`"
-        .to_owned()
+    CLOSED.to_owned()
 }
 
 impl TransportState {
-    /// Opens a connection to another node for one call.
-    pub(super) async fn open(&self, address: &str) -> Result<Channel, String> {
-        open(self.tls.clone(), &self.hello.address, address).await
+    /// Opens a connection to `node` for one call. Also returns whether the peer has proved a certificate or the secret.
+    pub(super) async fn open(&self, node: u64, address: &str) -> Result<(Channel, bool), String> {
+        let connected = connect(self.tls.clone(), &self.hello.address, address).await;
+        let mut connection = connected.map_err(|error| error.to_string())?;
+        let is_proven =
+            self.tls.is_some() || proof::call(&mut connection, &self.secret, node).await.map_err(|_| CLOSED)?;
+        Ok((channel(connection, address).await?, is_proven))
+    }
+
+    /// Checks that a peer may act as `node`, as far as the secret decides that.
+    pub(super) fn check_proof(&self, node: u64, is_proven: bool) -> Result<(), String> {
+        if self.secret.admits(is_proven) {
+            return Ok(());
+        }
+        Err(format!(
+            "the process that acts as node {node} does not have the cluster's secret. If it is that node's engine, run \
+             the same version there, and then `eventstream cluster add {node} HOST:PORT` on another node"
+        ))
     }
 
     /// Checks that the responding node is the expected one and belongs to this cluster.
-    pub fn check(&self, node: u64, theirs: &Hello) -> Result<(), String> {
+    pub fn check(&self, node: u64, theirs: &Hello, is_proven: bool) -> Result<(), String> {
         if let Some(rejection_reason) = rejection_reason(&self.hello, theirs, &self.members.load()) {
             return Err(rejection_reason);
         }
         if theirs.node != node {
             return Err(format!("the address belongs to node {}", theirs.node));
         }
-        Ok(())
+        self.check_proof(node, is_proven)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Connections between nodes, which TLS or the caller's address authenticates.
+//! Connections between nodes, which TLS authenticates, or else the caller's address and the cluster's secret.
 
 use std::io;
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-use super::{MemberHosts, Refusals};
+use super::{MemberHosts, Refusals, Secret, proof};
 
 /// Timeout for establishing a connection, including the handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -131,28 +131,36 @@ pub fn new_runtime() -> io::Result<Runtime> {
 /// A stream of incoming connections for the gRPC server.
 pub type Connections = ReceiverStream<io::Result<Box<dyn Connection>>>;
 
-/// Starts accepting connections in the background. Without `tls`, only those from `members` are served.
+/// The evidence by which a node judges incoming connections.
+pub struct PeerAdmission {
+    pub node: u64,
+    pub tls: Option<PeerTls>,
+    /// The hosts that are served without `tls`.
+    pub hosts: MemberHosts,
+    pub secret: Arc<Secret>,
+}
+
+/// Starts accepting connections in the background. Returns those of callers that have only a member's address, and
+/// those of callers that have proved a certificate or the secret.
 pub fn listen(
     runtime: &Runtime,
     listener: std::net::TcpListener,
-    tls: Option<PeerTls>,
-    members: MemberHosts,
+    admission: PeerAdmission,
     refusals: Arc<Refusals>,
-) -> io::Result<Connections> {
+) -> io::Result<[Connections; 2]> {
     listener.set_nonblocking(true)?;
     let _context = runtime.enter();
-    let (accepted, connections) = mpsc::channel(1);
-    runtime.spawn(accept(TcpListener::from_std(listener)?, tls, members.into(), refusals, accepted));
-    Ok(ReceiverStream::new(connections))
+    let [(to_unproven, unproven), (to_proven, proven)] = [(); 2].map(|()| mpsc::channel(1));
+    runtime.spawn(accept(TcpListener::from_std(listener)?, admission.into(), refusals, [to_unproven, to_proven]));
+    Ok([unproven, proven].map(ReceiverStream::new))
 }
 
 /// Accepts connections until the runtime shuts down.
 async fn accept(
     listener: TcpListener,
-    tls: Option<PeerTls>,
-    members: Arc<MemberHosts>,
+    admission: Arc<PeerAdmission>,
     refusals: Arc<Refusals>,
-    accepted: mpsc::Sender<io::Result<Box<dyn Connection>>>,
+    accepted: [mpsc::Sender<io::Result<Box<dyn Connection>>>; 2],
 ) {
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
     while let Ok(place) = handshakes.clone().acquire_owned().await {
@@ -161,34 +169,41 @@ async fn accept(
             continue;
         };
         let host = remote.ip().to_canonical();
-        let (tls, members, refusals, accepted) = (tls.clone(), members.clone(), refusals.clone(), accepted.clone());
+        let (admission, refusals, accepted) = (admission.clone(), refusals.clone(), accepted.clone());
         tokio::spawn(async move {
-            let admitted = match tls {
-                Some(tls) => secure(socket, &tls, place).await,
+            let admitted = match &admission.tls {
+                Some(tls) => secure(socket, tls, place).await.map(|connection| Some((connection, true))),
                 None => {
-                    // `members` has its own limit, so that unknown hosts cannot hold up the known ones.
+                    // `hosts` has its own limit, so that unknown hosts cannot hold up the known ones.
                     drop(place);
-                    admit(socket, host, &members).await
+                    admit(socket, host, &admission).await
                 }
             };
             match admitted {
-                Ok(connection) => {
+                Ok(Some((connection, is_proven))) => {
                     refusals.forget(&host.to_string());
                     // The receiver is gone only if the node is shutting down.
-                    drop(accepted.send(Ok(connection)).await);
+                    drop(accepted[usize::from(is_proven)].send(Ok(connection)).await);
                 }
+                Ok(None) => {}
                 Err(why) => refusals.note(host.to_string(), why),
             }
         });
     }
 }
 
-async fn admit(socket: TcpStream, host: IpAddr, members: &MemberHosts) -> Result<Box<dyn Connection>, String> {
-    if !members.admits(host).await {
+/// Returns the connection and whether its caller has proved the secret, or `None` if the caller has given up.
+async fn admit(
+    mut socket: TcpStream,
+    host: IpAddr,
+    PeerAdmission { node, hosts, secret, .. }: &PeerAdmission,
+) -> Result<Option<(Box<dyn Connection>, bool)>, String> {
+    if !hosts.admits(host).await {
         return Err(NOT_A_MEMBER.to_owned());
     }
     socket.set_nodelay(true).map_err(|error| error.to_string())?;
-    Ok(Box::new(socket))
+    let proved = tokio::time::timeout(HANDSHAKE_TIMEOUT, proof::answer(&mut socket, secret, *node)).await;
+    Ok(proved.ok().and_then(Result::ok).map(|is_proven| (Box::new(socket) as _, is_proven)))
 }
 
 async fn secure(

@@ -167,13 +167,14 @@ async fn call(shared: &Arc<TransportState>, node: u64) -> Result<(mpsc::Sender<F
         return Ok((frames, Box::pin(UnboundedReceiverStream::new(answered))));
     }
     let address = shared.members.load().get(&node).map(|member| member.address.clone());
-    let channel = shared.open(&address.ok_or("the leader is not a known cluster member yet")?).await?;
+    let (channel, is_proven) =
+        shared.open(node, &address.ok_or("the leader is not a known cluster member yet")?).await?;
     // The channel is empty, so this cannot fail.
     let _ = frames.try_send(ForwardFrame { content: Some(Frame::Hello(shared.hello.clone())) });
     let called = PeerClient::new(channel).forward(outgoing).await.map_err(|status| status.to_string())?;
     let mut answers = called.into_inner();
     match answers.message().await.map_err(|status| status.to_string())?.and_then(|answer| answer.content) {
-        Some(Answered::Hello(theirs)) => shared.check(node, &theirs)?,
+        Some(Answered::Hello(theirs)) => shared.check(node, &theirs, is_proven)?,
         _ => return Err("the leader's response has no Hello message".into()),
     }
     Ok((frames, Box::pin(answers)))

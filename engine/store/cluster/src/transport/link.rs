@@ -109,12 +109,13 @@ impl Caller {
         loop {
             let greeted = timeout(HANDSHAKE_TIMEOUT, self.greet()).await;
             let last_error = match greeted.unwrap_or_else(|_| Err("it is not responding".into())) {
-                Ok((frames, answers)) => {
+                Ok((frames, answers, is_proven)) => {
                     failures = 0;
                     self.state.set_last_error(self.node, &self.address, None);
                     self.state.is_connected.store(true, Ordering::Relaxed);
                     let ended = tokio::select! {
                         ended = wait_for_close(answers) => ended,
+                        () = self.shared.secret.wait_for_revocation(is_proven) => "the members now have a secret".into(),
                         () = self.send(&mut messages, frames) => return,
                     };
                     self.state.is_connected.store(false, Ordering::Relaxed);
@@ -131,9 +132,9 @@ impl Caller {
         }
     }
 
-    /// Connects and exchanges `Hello` messages. The error is a message for the operator.
-    async fn greet(&self) -> Result<(mpsc::Sender<RaftFrame>, Streaming<Hello>), String> {
-        let channel = self.shared.open(&self.address).await?;
+    /// Connects and exchanges `Hello` messages. The flag is whether the peer has proved its identity.
+    async fn greet(&self) -> Result<(mpsc::Sender<RaftFrame>, Streaming<Hello>, bool), String> {
+        let (channel, is_proven) = self.shared.open(self.node, &self.address).await?;
         let (frames, outgoing) = mpsc::channel(FRAMES_AHEAD);
         // The channel is empty, so this cannot fail.
         let _ = frames.try_send(RaftFrame { content: Some(Content::Hello(self.shared.hello.clone())) });
@@ -141,8 +142,8 @@ impl Caller {
         let mut answers = called.map_err(|status| self.explain(&status))?.into_inner();
         let theirs = answers.message().await.map_err(|status| self.explain(&status))?;
         let theirs = theirs.ok_or("the peer's response has no Hello message")?;
-        self.shared.check(self.node, &theirs)?;
-        Ok((frames, answers))
+        self.shared.check(self.node, &theirs, is_proven)?;
+        Ok((frames, answers, is_proven))
     }
 
     fn explain(&self, status: &Status) -> String {

@@ -6,7 +6,7 @@
 //! - **Out**: [`Incoming`] messages from nodes whose [`Hello`] was accepted and, on the leader, [`Forwarded`] events.
 //! - **Overload**: every queue is bounded. Messages that do not fit are dropped and counted.
 //! - **Trust**: with [`PeerTls`], only peers with a valid certificate are served. Without it, only the members'
-//!   addresses and loopback are, and any process on those hosts can modify the log.
+//!   addresses and loopback are, and a peer must prove the cluster's [`Secret`] once the members have agreed on one.
 //!   A peer's data is decoded as raft messages only after its `Hello` has been accepted. Messages larger than needed
 //!   for the maximum entry size are rejected.
 
@@ -20,7 +20,10 @@ mod member_hosts;
 mod operate;
 mod peers;
 mod program_calls;
+mod proof;
 mod receive;
+mod secret;
+pub(crate) mod sharing;
 mod take;
 #[cfg(test)]
 mod tests;
@@ -35,6 +38,7 @@ pub(crate) use operate::out_of_service;
 pub use operate::{Objection, Operate, Operated, Operator};
 pub use peers::{PeerStatus, Peers};
 pub use program_calls::ProgramCall;
+pub use secret::Secret;
 pub use take::{Forwarded, ForwardedEvents};
 
 /// Callback that wakes up the application.
@@ -54,6 +58,7 @@ use tokio::sync::{mpsc, watch};
 use tonic::transport::Server;
 
 use crate::format::{Members, POSITIONS_BYTES_MAX};
+use connection::PeerAdmission;
 use receive::Receiver;
 use take::FORWARDED_AHEAD;
 use wire::peer_server::PeerServer;
@@ -84,6 +89,7 @@ pub struct TransportOptions {
     /// Listener for connections from other nodes.
     pub listener: std::net::TcpListener,
     pub tls: Option<PeerTls>,
+    pub secret: Secret,
     /// This node's handshake message.
     pub hello: Hello,
     /// The members known to this node at startup.
@@ -102,6 +108,7 @@ pub struct TransportOptions {
 struct TransportState {
     hello: Hello,
     tls: Option<PeerTls>,
+    secret: Arc<Secret>,
     message_bytes_max: usize,
     /// The members currently known to this node.
     members: ArcSwap<Members>,
@@ -182,7 +189,7 @@ pub struct Transport {
 impl Transport {
     /// Starts the transport and accepts connections. Incoming raft messages are sent to `inbox`.
     pub fn start(options: TransportOptions, inbox: Sender<Incoming>) -> io::Result<Started> {
-        let TransportOptions { listener, tls, hello, members, founded, entry_bytes_max, seed, notify, operate } =
+        let TransportOptions { listener, tls, secret, hello, members, founded, entry_bytes_max, seed, notify, operate } =
             options;
         let runtime = connection::new_runtime()?;
         let (program_calls, waiting_calls) = crossbeam_channel::bounded(program_calls::QUEUE_DEPTH);
@@ -190,6 +197,7 @@ impl Transport {
         let shared = Arc::new(TransportState {
             hello,
             tls: tls.clone(),
+            secret: secret.into(),
             message_bytes_max: entry_bytes_max.max(POSITIONS_BYTES_MAX) + ENVELOPE_BYTES,
             members: ArcSwap::from_pointee(members),
             addresses: ArcSwap::default(),
@@ -208,20 +216,24 @@ impl Transport {
         });
         let state = shared.clone();
         let hosts = MemberHosts::new(shared.hello.address.clone(), move || state.listed_addresses());
-        let connections = connection::listen(&runtime, listener, tls, hosts, shared.refusals.clone())?;
+        let admission = PeerAdmission { node: shared.hello.node, tls, hosts, secret: shared.secret.clone() };
+        let [unproven, proven] = connection::listen(&runtime, listener, admission, shared.refusals.clone())?;
         // A frame is a little larger than the message in it.
         let frame_bytes_max = shared.message_bytes_max + ENVELOPE_BYTES;
-        let service = PeerServer::new(Receiver(shared.clone())).max_decoding_message_size(frame_bytes_max);
-        let server = Server::builder()
-            .http2_keepalive_interval(Some(PROBE_INTERVAL))
-            .http2_keepalive_timeout(Some(PROBE_TIMEOUT))
-            .serve_with_incoming(service, connections);
-        runtime.spawn(async {
-            if let Err(error) = server.await {
-                tracing::error!(%error, "the cluster listener failed, so peers cannot reach this node; \
-                    restart the node");
-            }
-        });
+        for (connections, is_proven) in [(unproven, false), (proven, true)] {
+            let receiver = Receiver { shared: shared.clone(), is_proven };
+            let server = Server::builder()
+                .http2_keepalive_interval(Some(PROBE_INTERVAL))
+                .http2_keepalive_timeout(Some(PROBE_TIMEOUT))
+                .serve_with_incoming(PeerServer::new(receiver).max_decoding_message_size(frame_bytes_max), connections);
+            runtime.spawn(async {
+                if let Err(error) = server.await {
+                    tracing::error!(%error, "the cluster listener failed, so peers cannot reach this node; \
+                        restart the node");
+                }
+            });
+        }
+        runtime.spawn(shared.clone().agree_on_secret());
         let forwarder = {
             let _context = runtime.enter();
             Forwarder::start(shared.clone(), seed)

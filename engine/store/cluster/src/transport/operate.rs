@@ -90,7 +90,8 @@ impl Operator {
         self.shared.addresses.load().get(&node).cloned()
     }
 
-    /// Fetches the directory id of a node that is waiting to be added. The error is a message for the operator.
+    /// Fetches the directory id of a node that is waiting to be added, and gives it the cluster's secret. The error is a
+    /// message for the operator.
     pub fn newcomer(&self, node: u64, address: &str) -> Result<u64, String> {
         let (shared, address) = (self.shared.clone(), address.to_owned());
         let asked = self.runtime.spawn(async move {
@@ -109,11 +110,12 @@ impl TransportState {
             }
             let address = self.members.load().get(&node).map(|member| member.address.clone());
             let address = address.ok_or_else(|| Status::failed_precondition(format!("node {node} is not a member")))?;
-            let connecting = timeout(HANDSHAKE_TIMEOUT, self.open(&address)).await;
-            let channel = connecting.map_err(|_| Status::unavailable(format!("{address} is not responding")))?;
+            let connecting = timeout(HANDSHAKE_TIMEOUT, self.open(node, &address)).await;
+            let opened = connecting.map_err(|_| Status::unavailable(format!("{address} is not responding")))?;
+            let (channel, is_proven) = opened.map_err(Status::unavailable)?;
+            self.check_proof(node, is_proven).map_err(Status::unavailable)?;
             // The entries for a repair may exceed their size limit by one entry.
-            let client = PeerClient::new(channel.map_err(Status::unavailable)?);
-            let mut client = client.max_decoding_message_size(2 * self.message_bytes_max);
+            let mut client = PeerClient::new(channel).max_decoding_message_size(2 * self.message_bytes_max);
             let operation = Operation { hello: Some(self.hello.clone()), what };
             client.operate(operation).await.map(Response::into_inner)
         };
@@ -137,7 +139,7 @@ impl TransportState {
 
     async fn ask_newcomer(&self, node: u64, address: &str) -> Result<u64, String> {
         let ours = Founding { protocol: PROTOCOL, node: self.hello.node, ..Founding::default() };
-        let asked = ask_founding(self.tls.clone(), self.hello.address.clone(), address.to_owned(), ours).await;
+        let asked = ask_founding(self.tls.clone(), self.hello.address.clone(), address.to_owned(), ours.clone()).await;
         let theirs = asked.map_err(|why| format!("{address}: {why}"))?;
         if theirs.node != node {
             return Err(format!("{address} belongs to node {}: set cluster.node to {node} on that host", theirs.node));
@@ -152,6 +154,7 @@ impl TransportState {
                  and start it with an empty data directory"
             ));
         }
+        self.give_secret(address, &ours, theirs.directory).await.map_err(|why| format!("node {node}: {why}"))?;
         Ok(theirs.directory)
     }
 

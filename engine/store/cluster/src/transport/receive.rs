@@ -13,7 +13,6 @@ use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::connection::HANDSHAKE_TIMEOUT;
-use super::hello::rejection_reason;
 use super::take::take;
 use super::wire::forward_answer::Content as Answered;
 use super::wire::forward_frame::Content as Forwarded;
@@ -23,19 +22,35 @@ use super::wire::{ForwardAnswer, ForwardFrame, Founding, Hello, NodeState, Opera
 use super::{Incoming, TransportState};
 use crate::decoding;
 
-pub struct Receiver(pub Arc<TransportState>);
+pub struct Receiver {
+    pub shared: Arc<TransportState>,
+    /// Whether this receiver's callers have proved a certificate or the secret.
+    pub is_proven: bool,
+}
 
 impl Receiver {
     /// Checks a peer's `Hello`. A rejection is logged locally and returned to the peer.
     fn admit(&self, theirs: &Hello, remote: Option<SocketAddr>) -> Result<(), Status> {
         let address = remote.map_or_else(|| "an unknown address".into(), |remote| remote.ip().to_string());
         let name = format!("node {} from {address}", theirs.node);
-        if let Some(rejection_reason) = rejection_reason(&self.0.hello, theirs, &self.0.members.load()) {
-            self.0.refusals.note(name, rejection_reason.clone());
+        if let Err(rejection_reason) = self.shared.check(theirs.node, theirs, self.is_proven) {
+            self.shared.refusals.note(name, rejection_reason.clone());
             return Err(Status::failed_precondition(rejection_reason));
         }
-        self.0.refusals.forget(&name);
+        self.shared.refusals.forget(&name);
         Ok(())
+    }
+
+    /// Runs a call in the background, for as long as its caller is admitted.
+    fn spawn(&self, call: impl Future<Output = ()> + Send + 'static) {
+        let secret = self.shared.secret.clone();
+        let is_proven = self.is_proven;
+        tokio::spawn(async move {
+            tokio::select! {
+                () = secret.wait_for_revocation(is_proven) => {}
+                () = call => {}
+            }
+        });
     }
 }
 
@@ -60,9 +75,9 @@ impl Peer for Receiver {
         self.admit(&theirs, remote)?;
         let (answers, answered) = mpsc::channel(2);
         // The channel is empty, so this cannot fail.
-        let _ = answers.try_send(Ok(self.0.hello.clone()));
-        let shared = self.0.clone();
-        tokio::spawn(async move {
+        let _ = answers.try_send(Ok(self.shared.hello.clone()));
+        let shared = self.shared.clone();
+        self.spawn(async move {
             if let Err(status) = receive(frames, &shared, theirs.into()).await {
                 // The caller may have disconnected.
                 let _ = answers.try_send(Err(status));
@@ -82,27 +97,28 @@ impl Peer for Receiver {
         };
         self.admit(&theirs, remote)?;
         let (answers, answered) = mpsc::unbounded_channel();
-        let ours = ForwardAnswer { content: Some(Answered::Hello(self.0.hello.clone())) };
+        let ours = ForwardAnswer { content: Some(Answered::Hello(self.shared.hello.clone())) };
         // The receiver is still in scope, so this cannot fail.
         let _ = answers.send(Ok(ours));
-        tokio::spawn(take(self.0.program(), frames, answers));
+        self.spawn(take(self.shared.program(), frames, answers));
         Ok(Response::new(UnboundedReceiverStream::new(answered)))
     }
 
-    async fn found(&self, _: Request<Founding>) -> Result<Response<Founding>, Status> {
-        let Hello { protocol, node, directory, .. } = self.0.hello;
-        let current = self.0.members.load();
+    async fn found(&self, request: Request<Founding>) -> Result<Response<Founding>, Status> {
+        let Hello { protocol, node, directory, .. } = self.shared.hello;
+        let current = self.shared.members.load_full();
         let nodes = current.iter().map(|(node, member)| (*node, member.address.clone())).collect();
-        let members = Some(self.0.membership(&current));
-        let founded = self.0.founded.clone();
-        Ok(Response::new(Founding { protocol, node, directory, nodes, founded, members }))
+        let members = Some(self.shared.membership(&current));
+        let founded = self.shared.founded.clone();
+        let ours = Founding { protocol, node, directory, nodes, founded, members, ..Founding::default() };
+        self.shared.secret.respond(request.get_ref(), ours).await.map(Response::new)
     }
 
     async fn operate(&self, request: Request<Operation>) -> Result<Response<NodeState>, Status> {
         let remote = request.remote_addr();
         let Operation { hello, what } = request.into_inner();
         self.admit(&hello.ok_or_else(|| Status::invalid_argument("the request has no Hello message"))?, remote)?;
-        self.0.operate(what).await.map(Response::new)
+        self.shared.operate(what).await.map(Response::new)
     }
 }
 

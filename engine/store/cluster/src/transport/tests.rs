@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, bounded};
 use raft::eraftpb::{Entry, Message, MessageType};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use tempfile::TempDir;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
@@ -22,6 +23,7 @@ struct Node {
     transport: Transport,
     peers: Peers,
     inbox: Receiver<Incoming>,
+    directory: TempDir,
 }
 
 fn hello(node: u64, address: String) -> Hello {
@@ -47,24 +49,40 @@ fn pair(tls: [Option<PeerTls>; 2], change: impl FnOnce(&mut Hello)) -> [Node; 2]
     let mut hellos = [0, 1].map(|at: usize| hello(at as u64 + 1, addresses[at].clone()));
     change(&mut hellos[1]);
     let mut parts = listeners.into_iter().zip(tls).zip(hellos);
-    [(); 2].map(|()| {
+    let nodes = [(); 2].map(|()| {
         let ((listener, tls), hello) = parts.next().unwrap();
-        let options = TransportOptions {
-            listener,
-            tls,
-            hello,
-            members: members.clone(),
-            founded: None,
-            entry_bytes_max: ENTRY_BYTES_MAX,
-            seed: 1,
-            notify: Arc::new(|| {}),
-            operate: Box::new(|_, _| {}),
-        };
-        let (inbox, incoming) = bounded(100);
-        let Started { transport, mut peers, .. } = Transport::start(options, inbox).unwrap();
-        peers.follow(&members, None);
-        Node { transport, peers, inbox: incoming }
+        start(listener, tls, hello, &members)
+    });
+    // The agreement closes the first connections, so wait for the later ones.
+    if nodes.iter().all(|node| node.transport.shared.tls.is_none()) {
+        wait_for("the secret", || {
+            nodes.iter().all(|node| node.transport.shared.secret.agreed().is_some()).then_some(())
+        });
+    }
+    nodes.map(|mut node| {
+        node.peers.follow(&members, None);
+        node
     })
+}
+
+/// Starts a node that does not connect to the `members` until it follows them.
+fn start(listener: TcpListener, tls: Option<PeerTls>, hello: Hello, members: &Members) -> Node {
+    let directory = TempDir::new().unwrap();
+    let options = TransportOptions {
+        listener,
+        secret: Secret::open(directory.path(), tls.is_some()).unwrap(),
+        tls,
+        hello,
+        members: members.clone(),
+        founded: None,
+        entry_bytes_max: ENTRY_BYTES_MAX,
+        seed: 1,
+        notify: Arc::new(|| {}),
+        operate: Box::new(|_, answer| drop(answer.send(Ok(wire::NodeState::default())))),
+    };
+    let (inbox, incoming) = bounded(100);
+    let Started { transport, peers, .. } = Transport::start(options, inbox).unwrap();
+    Node { transport, peers, inbox: incoming, directory }
 }
 
 fn message(kind: MessageType, data: Vec<u8>) -> Message {
@@ -123,6 +141,56 @@ fn mismatched_nodes_both_report_the_rejection() {
     assert!(second.inbox.is_empty());
     first.peers.follow(&Members::new(), None);
     assert!(first.peers.status().is_empty());
+}
+
+impl Node {
+    fn operator(&self) -> Operator {
+        Operator {
+            runtime: self.transport.runtime.as_ref().unwrap().handle().clone(),
+            shared: self.transport.shared.clone(),
+        }
+    }
+}
+
+#[test]
+fn a_process_with_a_members_ids_and_port_is_refused_until_it_is_added() {
+    let [first, second] = pair([None, None], |_| {});
+    let mode = std::os::unix::fs::MetadataExt::mode(&first.directory.path().join("secret").metadata().unwrap());
+    assert_eq!(mode & 0o777, 0o600);
+    let members = Members::clone(&first.transport.shared.members.load());
+    let address = &members[&1].address;
+    drop(first);
+    // Node 1 has the lowest id, so the impostor would also create a secret if the other had none.
+    let listener = wait_for("the port", || TcpListener::bind(address).ok());
+    let mut impostor = start(listener, None, hello(1, address.clone()), &members);
+    impostor.peers.follow(&members, None);
+    for (caller, called) in [(&impostor, 2), (&second, 1)] {
+        wait_for("the reason", || caller.peers.status()[0].trouble.clone().filter(|why| why.contains("secret")));
+        let (_, outcome) = caller.operator().ask(&[called], None).remove(0);
+        assert!(outcome.unwrap_err().to_string().contains("does not have the cluster's secret"));
+    }
+    assert!(impostor.transport.shared.secret.state() == secret::SecretState::Missing);
+
+    assert_eq!(second.operator().newcomer(1, address), Ok(1));
+    exchanges(&[impostor, second]);
+}
+
+#[test]
+fn a_connection_from_before_the_agreement_is_closed() {
+    let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let addresses = listeners.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
+    let member =
+        |node: u64| (node, Member { votes: true, address: addresses[node as usize - 1].clone(), directory: node });
+    let members = Members::from([1, 2].map(member));
+    let [first, second, other] = listeners;
+    let second = start(second, None, hello(2, addresses[1].clone()), &members);
+    // No member connects to this process, so it is never offered the secret.
+    let mut intruder = start(other, None, hello(3, addresses[2].clone()), &Members::new());
+    intruder.peers.follow(&[member(2)].into(), None);
+    wait_for("a connection", || intruder.peers.status()[0].is_connected.then_some(()));
+    let _first = start(first, None, hello(1, addresses[0].clone()), &members);
+    wait_for("the refusal", || second.transport.refusals().pop().filter(|why| why.contains("secret")));
+    wait_for("the disconnection", || (!intruder.peers.status()[0].is_connected).then_some(()));
 }
 
 #[test]
