@@ -9,6 +9,10 @@ xdp:
   # Fail at startup if the driver does not support zero-copy, instead of running slowly under load.
   require: zerocopy
 
+udp:
+  # Your senders' networks, which may publish to any topic. The second is that of the project's load generators.
+  allow: [10.0.0.0/8, 198.18.0.0/15, 127.0.0.0/8]
+
 layout:
   # One shard for each NIC queue, and one for TCP and the kernel socket. With a number here, an application's handlers
   # run on the shards too, so each topic can reach several of them.

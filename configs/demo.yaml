@@ -1,14 +1,11 @@
-# The configuration of `cargo xtask demo`, which adds a temporary data directory and replaces ports that are in use.
-# docs/decoders.md explains the inputs' keys.
+# The configuration of `cargo xtask demo`, which adds a temporary data directory and users file, and replaces ports that
+# are in use. docs/decoders.md explains the inputs' keys.
 listen:
   udp_address: 127.0.0.1
   udp_port: 8082
   tcp_port: 8081
 admin:
   port: 8080
-# The events are simulated, so any local account may see them, also if root runs the demo.
-access:
-  allow_anonymous: true
 
 inputs:
   # Show the top talkers, and keep all flows. With `spread: 0`, the summaries appear at once.

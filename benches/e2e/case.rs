@@ -155,8 +155,7 @@ const LOOPS: &[Candidate] =
     &[XDP, SOCKET_LOOP, GRO_LOOP, SOCKET, Candidate::new("AF_XDP loop", Receiver::Walk("xdp")), DROP];
 
 const FORMATS: &[Candidate] = &[
-    // The harness names `listen.udp_port`, which opens it. In a recipe, it is closed to the interface.
-    Candidate { name: "input", input: "format: datagram, topic: 'load/{source}'", config: "udp: {allow: none}", ..XDP },
+    Candidate { name: "input", input: "format: datagram, topic: 'load/{source}'", ..XDP },
     SOCKET_LOOP,
     GRO_LOOP,
     Candidate { name: "frames", ..XDP },

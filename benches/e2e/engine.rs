@@ -168,7 +168,9 @@ impl Engine<'_> {
              control: {{socket: {directory}/control.sock}}\n{config}\n{}\n",
             self.cluster
         );
-        if !input.is_empty() {
+        if input.is_empty() {
+            text += "udp: {allow: all}\n";
+        } else {
             text += &format!("inputs:\n- {{udp_port: {port}, {input}}}\n");
             text.extend(self.other_input.iter().map(|(port, input)| format!("- {{udp_port: {port}, {input}}}\n")));
         }

@@ -1,6 +1,7 @@
 # A three-node cluster. Apply it with: kubectl apply --filename configs/kubernetes/cluster.yaml
 #
-# First set the image, and the topics in the ConfigMap. See docs/cluster.md and docs/kubernetes.md.
+# First set the image, and the topics in the ConfigMap. The pods start once the Secret eventstream-access has the
+# users: see docs/kubernetes.md.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -16,13 +17,13 @@ metadata:
 data:
   # configs/default.yaml explains every key.
   eventstream.yaml: |
-    # These four lines open the ports 8081, 8080 and 8082 to every pod that the NetworkPolicy admits.
-    # Such a pod can publish and read all events. To add authentication and encryption, mount a Secret,
-    # set tls and cluster.tls, and replace allow_anonymous with access.users_file.
+    # These three lines open the ports 8081, 8080 and 8082 to every pod that the NetworkPolicy admits.
+    # Such a pod can send frames to any topic over UDP, and needs a token for everything else. To add
+    # encryption, mount a Secret, and set tls and cluster.tls.
     listen: {tcp_address: 0.0.0.0}
     admin: {address: 0.0.0.0}
     udp: {allow: all}
-    access: {allow_anonymous: true}
+    access: {users_file: /etc/eventstream-access/users.yaml}
     control: {socket: /run/eventstream/control.sock}
     storage: {directory: /var/lib/eventstream}
     log: {format: json}
@@ -165,13 +166,17 @@ spec:
             httpGet: {port: 8080, path: /livez}
             periodSeconds: 10
             timeoutSeconds: 5
+          # Unlike /readyz, this path needs no token.
           readinessProbe:
-            httpGet: {port: 8080, path: /readyz}
+            httpGet: {port: 8080, path: /ready}
             periodSeconds: 2
             timeoutSeconds: 2
           volumeMounts:
             - name: configuration
               mountPath: /etc/eventstream
+              readOnly: true
+            - name: access
+              mountPath: /etc/eventstream-access
               readOnly: true
             - name: data
               mountPath: /var/lib/eventstream
@@ -183,6 +188,9 @@ spec:
         - name: configuration
           configMap:
             name: eventstream
+        - name: access
+          secret:
+            secretName: eventstream-access
         - name: control
           emptyDir:
             medium: Memory

@@ -1,7 +1,8 @@
 # Runs one engine per node, on the host network. Apply it with:
 #   kubectl apply --filename configs/kubernetes/eventstream.yaml
 #
-# First set the image, and the interface in the ConfigMap. Build the image with the Containerfile in this directory.
+# First set the image, and the interface and senders in the ConfigMap. Build the image with the Containerfile in this
+# directory.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -26,20 +27,18 @@ metadata:
 data:
   # configs/default.yaml explains every key.
   eventstream.yaml: |
-    # Without inputs and users, this also opens UDP port 8082: any host that can reach the node
-    # can publish to any topic. To choose the senders, list their networks in udp.allow.
     xdp: {interface: eth0}
     storage: {directory: /var/lib/eventstream}
     log: {format: json}
-    # Holds the datagrams that arrive while one pod hands over to the next.
-    udp: {receive_buffer_bytes: 67108864}
+    udp:
+      # The networks that may publish to any topic on UDP port 8082. Replace the first, which no host has.
+      allow: [203.0.113.0/24, 127.0.0.0/8]
+      # Holds the datagrams that arrive while one pod hands over to the next.
+      receive_buffer_bytes: 67108864
     # Opens port 8080, so that Prometheus can scrape the pods. Until you configure users, any host
-    # that can reach the node can read metrics and reports, but no events.
+    # that can reach the node can read totals and health, but no events.
     admin: {address: 0.0.0.0}
-    # Also lets any process on the host network read events on 127.0.0.1. To require
-    # tokens, replace this line with the next one.
-    access: {allow_anonymous: true}
-    # Create the Secret eventstream-access first: see docs/kubernetes.md.
+    # To require tokens, create the Secret eventstream-access first: see docs/kubernetes.md.
     # access: {users_file: /etc/eventstream-access/users.yaml}
 ---
 apiVersion: apps/v1

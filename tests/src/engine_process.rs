@@ -34,6 +34,15 @@ fn sharded(yaml: &str) -> String {
     format!("layout: {{shards: {count}}}\n{with_sockets}")
 }
 
+/// Keeps `listen.udp_port` open to the far end of an interface, which `--iface` does only without inputs.
+fn opened(yaml: &str) -> String {
+    match yaml {
+        _ if !yaml.contains("inputs:") || yaml.contains("udp: {allow") => yaml.to_owned(),
+        _ if yaml.contains("udp: {") => yaml.replace("udp: {", "udp: {allow: all, "),
+        _ => format!("udp: {{allow: all}}\n{yaml}"),
+    }
+}
+
 /// Settings for starting an engine.
 #[derive(Clone)]
 pub struct Setup {
@@ -62,6 +71,8 @@ pub struct Engine {
     dir: TempDir,
     socket: PathBuf,
     ready: String,
+    /// Adds the settings that the test's network needs to a configuration.
+    adapt: fn(&str) -> String,
 }
 
 /// The result of an engine process that has exited.
@@ -118,7 +129,8 @@ impl Setup {
         self
     }
 
-    /// Leaves `listen.udp_port` at its default, which only a private network namespace is sure to have free.
+    /// Leaves `listen.udp_port` at its default, which only a private network namespace is sure to have free, and
+    /// `udp.allow` too.
     pub fn default_udp_port(mut self) -> Self {
         self.udp_port = None;
         self
@@ -227,7 +239,8 @@ impl Setup {
         let udp_port = self.udp_port.map_or("auto".to_owned(), |port| port.to_string());
         let listen = format!("listen: {{udp_port: {udp_port}, tcp_port: {}{}}}\n", self.tcp_port, self.listen);
         let xdp = if self.interface.is_some() && !self.config.contains("xdp:") { SMALL_UMEMS } else { "" };
-        let config = config + &listen + &sharded(&self.config) + xdp;
+        let adapt = if self.interface.is_some() && self.udp_port.is_some() { opened } else { str::to_owned };
+        let config = config + &listen + &sharded(&adapt(&self.config)) + xdp;
         fs::write(dir.path().join("config.yaml"), config).expect("the directory is writable");
         for file in self.files.iter().flat_map(|files| fs::read_dir(files).expect("a directory")).flatten() {
             std::os::unix::fs::symlink(file.path(), dir.path().join(file.file_name())).expect("a new name");
@@ -249,7 +262,7 @@ impl Setup {
         // Times without an offset are local, and the tests' expectations must not depend on the host.
         command.env("TZ", "UTC").envs(self.environment.iter().map(|(key, value)| (key, value)));
         let process = Process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped())).unwrap();
-        Engine { process, binary: self.binary.clone(), dir, socket, ready: String::new() }
+        Engine { process, binary: self.binary.clone(), dir, socket, ready: String::new(), adapt }
     }
 }
 
@@ -320,7 +333,7 @@ impl Engine {
         // Keep the first three lines, which the harness wrote.
         let own: String = text.split_inclusive('\n').take(3).collect();
         let xdp = if text.ends_with(SMALL_UMEMS) && !yaml.contains("xdp:") { SMALL_UMEMS } else { "" };
-        fs::write(path, own + &sharded(yaml) + xdp).expect("the directory is writable");
+        fs::write(path, own + &sharded(&(self.adapt)(yaml)) + xdp).expect("the directory is writable");
     }
 
     /// Returns a CLI command for this engine without running it.

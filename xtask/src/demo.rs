@@ -20,6 +20,8 @@ use crate::setup::Installer;
 
 const CONFIG: &str = include_str!("../../configs/demo.yaml");
 const INTERFACES: &str = include_str!("../../configs/demo-interfaces.csv");
+/// The events are simulated, so any local account may see them, also if root runs the demo.
+const USERS: &str = "users: [{name: anonymous, publish: ['#'], subscribe: ['#'], admin: [metrics, health, report]}]\n";
 const ADMIN_PORT: u16 = 8080;
 const FLOW_PORT: u16 = 2055;
 const SYSLOG_PORT: u16 = 5514;
@@ -87,12 +89,13 @@ impl Demo {
         let ports = free_ports().map_err(|error| Error::of_io("cannot find a free port", &error))?;
         let own = format!(
             "\nstorage: {{directory: '{path}/data', segment_bytes: 16777216, retention_bytes: 536870912}}\n\
-             control: {{socket: '{path}/control.sock'}}\n",
+             control: {{socket: '{path}/control.sock'}}\naccess: {{users_file: '{path}/users.yaml'}}\n",
             path = directory.path().display()
         );
         let config = directory.path().join("engine.yaml");
         fs::write(&config, with_ports(&ports) + &own)
             .and_then(|()| fs::write(config.with_file_name("demo-interfaces.csv"), INTERFACES))
+            .and_then(|()| fs::write(config.with_file_name("users.yaml"), USERS))
             .map_err(|error| Error::of_io(&config.to_string_lossy(), &error))?;
         let mut engine = Engine::start(Settings {
             is_flooded: false,

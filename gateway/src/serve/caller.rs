@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use axum::extract::FromRequestParts;
 use axum::http::header::{AUTHORIZATION, HOST, SEC_WEBSOCKET_PROTOCOL};
@@ -28,17 +29,25 @@ pub struct Caller {
     pub is_proxied: bool,
 }
 
-/// Both ends of the client's connection, stored in the extensions of each request.
-#[derive(Clone, Copy, Debug)]
+/// The client's connection, stored in the extensions of each request.
+#[derive(Clone, Debug)]
 pub struct Peer {
     pub client: SocketAddr,
     pub server: SocketAddr,
+    /// Whether an engine without users has admitted the account that opened it. Relaxed: it guards no other data.
+    pub is_admitted: Arc<AtomicBool>,
+}
+
+impl Peer {
+    pub fn new(client: SocketAddr, server: SocketAddr) -> Self {
+        Self { client, server, is_admitted: Arc::default() }
+    }
 }
 
 impl Default for Peer {
     fn default() -> Self {
         let unknown = (Ipv4Addr::UNSPECIFIED, 0).into();
-        Self { client: unknown, server: unknown }
+        Self::new(unknown, unknown)
     }
 }
 
@@ -56,7 +65,7 @@ impl fmt::Debug for Token {
 
 impl Caller {
     pub fn new(Parts { headers, uri, extensions, .. }: &Parts) -> Result<Self, Problem> {
-        let peer: Peer = extensions.get().copied().unwrap_or_default();
+        let peer: Peer = extensions.get().cloned().unwrap_or_default();
         let is_proxied = host::is_proxied(host_of(headers, uri), peer.server.ip(), |name| headers.contains_key(name));
         Ok(Self { token: token_of(headers)?.map(|text| Token(text.into())), peer, is_proxied })
     }

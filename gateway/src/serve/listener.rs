@@ -95,7 +95,7 @@ pub async fn serve(listener: TcpListener, tls: Option<Arc<Tls>>, router: Router,
         tokio::spawn(async move {
             let connection = Connection::new(slot);
             let served = async {
-                let peer = Peer { client: address, server: stream.local_addr()? };
+                let peer = Peer::new(address, stream.local_addr()?);
                 let stream = Watched::new(stream)?;
                 let stream: Box<dyn Stream> = match tls {
                     Some(tls) => Box::new(tokio::time::timeout(HEADER_TIMEOUT, tls.accept(stream)).await??),
@@ -149,7 +149,7 @@ async fn serve_connection(
 ) {
     let service = service_fn(|mut request: Request<Incoming>| {
         connection.note_request();
-        request.extensions_mut().insert(peer);
+        request.extensions_mut().insert(peer.clone());
         request.extensions_mut().insert(connection.clone());
         let (mut router, connection, has_body) = (router.clone(), connection.clone(), !request.is_end_stream());
         async move {

@@ -8,7 +8,7 @@ use eventstream_client::{Endpoint, Publisher, Subscription};
 use eventstream_core::frame::Priority;
 use eventstream_tests::certificates::TestCa;
 use eventstream_tests::client::event;
-use eventstream_tests::engine_process::{Setup, count};
+use eventstream_tests::engine_process::{Setup, count, finding};
 use eventstream_tests::users::Users;
 use eventstream_tests::{binaries, http, ports};
 
@@ -74,7 +74,8 @@ fn allow_anonymous_decides_whether_an_open_port_warns_or_fails() {
 
         let output = checked(&of("true"));
         let reported = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success() && !reported.contains("allow_anonymous"), "{config}{reported}");
+        assert!(output.status.success(), "{config}{reported}");
+        assert_eq!(reported.contains("allow_anonymous has no effect"), config.contains("users_file"), "{reported}");
 
         let output = checked(&of("false"));
         let reported = String::from_utf8_lossy(&output.stderr);
@@ -84,30 +85,26 @@ fn allow_anonymous_decides_whether_an_open_port_warns_or_fails() {
 }
 
 #[test]
-fn allow_anonymous_serves_anonymous_clients_alongside_users() {
+fn allow_anonymous_has_no_effect_with_users() {
     let users = Users::new();
     let token = users.add("press", &["--publish", "press", "--admin", "report"]);
     let engine = Setup::default().config(&users.section("allow_anonymous: true")).with_http().start();
     let known = publisher(&endpoint(&engine, &token));
     assert!(is_allowed(&known, "press") && !is_allowed(&known, "other"));
-    let anonymous = Endpoint::new(format!("127.0.0.1:{}", engine.tcp_port()));
     // An older client that does not support tokens.
     let old = Publisher::new(&format!("127.0.0.1:{}", engine.tcp_port())).unwrap();
-    assert!(is_allowed(&old, "other"));
-    assert!(subscriber(&anonymous, Subscription::new("#")).is_ok());
-    assert_eq!(code(publish(&publisher(&anonymous.token("esc_0")), "a")), "auth_failed", "a wrong token is reported");
-    assert_eq!(http::get(engine.http_port(), "/report").unwrap().status, 200);
-    let headers = [("host", "other.example"), ("authorization", &format!("Bearer {token}"))];
-    let status = |headers| http::get_with(engine.http_port(), "/report", headers).unwrap().status;
-    assert_eq!([status(&headers[..1]), status(&headers)], [403, 200]);
-
-    // Disable anonymous access.
-    engine.rewrite_config(&users.section(""));
-    engine.ask(&["reload"]);
     assert_eq!(code(publish(&old, "other")), "auth_required");
     assert_eq!(http::get(engine.http_port(), "/report").unwrap().status, 401);
-    assert_eq!(status(&headers[..1]), 401);
-    assert!(is_allowed(&known, "press"));
+    let headers = [("host", "other.example"), ("authorization", &format!("Bearer {token}"))];
+    let status = |headers| http::get_with(engine.http_port(), "/report", headers).unwrap().status;
+    assert_eq!([status(&headers[..1]), status(&headers)], [401, 200]);
+
+    engine.wait_until("the finding", |report| finding(report, "allow_anonymous_ignored").is_some());
+    let check = engine.command(&["check"]).output().unwrap();
+    assert!(!check.status.success() && String::from_utf8_lossy(&check.stderr).contains("access.allow_anonymous"));
+    engine.rewrite_config(&users.section(""));
+    engine.ask(&["reload", "--strict"]);
+    engine.wait_until("no finding", |report| finding(report, "allow_anonymous_ignored").is_none());
     drop((known, old));
     engine.drain().assert_balanced();
 }

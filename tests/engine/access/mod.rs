@@ -6,6 +6,7 @@ mod defaults;
 mod host;
 mod isolation;
 mod limits;
+mod locality;
 mod ports;
 mod reload;
 mod unauthenticated;

@@ -12,29 +12,42 @@ use eventstream_support::testbed::in_namespace;
 use eventstream_support::testbed::network::{Network, address};
 use eventstream_tests::client::{WAIT_TIMEOUT, event};
 use eventstream_tests::data_directory::DataDir;
-use eventstream_tests::engine_process::{Engine, Setup, finding};
+use eventstream_tests::engine_process::{Engine, Setup, count, finding};
 use eventstream_tests::recipe::Recipe;
 use eventstream_tests::serve::Gateway;
+use eventstream_tests::users::Users;
 use eventstream_tests::{binaries, http, skipped};
 use rustix::thread::{Uid, set_thread_res_uid};
 use tempfile::TempDir;
 
-use super::{subscriber, topic_of_next};
+use super::subscriber;
 
-const NOBODY: u32 = 65_534;
+pub(super) const NOBODY: u32 = 65_534;
 const SEARCH: &str = "/events/data?search=%7B%22filter%22%3A%22%23%22%7D";
 
 const NOTHING: &[&str] = &[];
 const METRICS: &[&str] = &["metrics"];
-const PUBLISHING: &[&str] = &["tcp publish", "serve publish", "metrics", "statsd page"];
-const EVERYTHING: &[&str] =
-    &["tcp publish", "tcp subscribe", "serve publish", "serve subscribe", "metrics", "statsd page", "page"];
+const PUBLISHING: &[&str] = &["tcp publish", "metrics"];
+const EVERYTHING: &[&str] = &[
+    "tcp publish",
+    "tcp subscribe",
+    "serve publish",
+    "serve subscribe",
+    "metrics",
+    "statsd page",
+    "summaries",
+    "page",
+];
 
 #[derive(Clone, Copy, Debug)]
 enum Client {
     Root,
     LocalUser,
     OtherHost,
+    /// Another host, through an HTTP proxy that runs under an account of its own and adds no header.
+    PlainProxy,
+    /// Another host, through an HTTP proxy that runs as root and adds `X-Forwarded-For`.
+    MarkingProxy,
 }
 
 /// An engine and its gateway on the first host of a network.
@@ -45,7 +58,7 @@ struct Site<'a> {
 }
 
 /// Runs `test` on the first of two hosts.
-fn on_a_network(name: &str, test: impl FnOnce(&Network) + Send) {
+pub(super) fn on_a_network(name: &str, test: impl FnOnce(&Network) + Send) {
     match Network::create(2) {
         Ok(network) => in_namespace(network.namespace(0), || test(&network)).unwrap(),
         Err(error) => skipped(name, &error.to_string()),
@@ -63,7 +76,7 @@ impl<'a> Site<'a> {
     fn run_as<R: Send>(&self, client: Client, work: impl FnOnce(&str) -> R + Send) -> R {
         let is_remote = matches!(client, Client::OtherHost);
         let run = || {
-            if matches!(client, Client::LocalUser) {
+            if matches!(client, Client::LocalUser | Client::PlainProxy) {
                 let nobody = Uid::from_raw(NOBODY);
                 set_thread_res_uid(nobody, nobody, nobody).unwrap();
             }
@@ -72,9 +85,11 @@ impl<'a> Site<'a> {
         in_namespace(self.network.namespace(is_remote.into()), run).unwrap()
     }
 
-    /// Tries every TCP port as `client`. Returns each attempt, with the error if it failed.
-    fn attempts(&self, client: Client) -> [(&'static str, Result<(), String>); 7] {
+    /// Tries every TCP port that `client` can use. Returns each attempt, with the error if it failed.
+    fn attempts(&self, client: Client) -> Vec<(&'static str, Result<(), String>)> {
         let [tcp, admin, serve] = [self.engine.tcp_port(), self.engine.http_port(), self.gateway.port()];
+        let headers =
+            Vec::from_iter(matches!(client, Client::MarkingProxy).then_some(("x-forwarded-for", "192.0.2.7")));
         self.run_as(client, |host| {
             let endpoint = Endpoint::new(format!("{host}:{tcp}"));
             let is_reachable = std::net::TcpStream::connect((host, tcp)).map_err(|error| error.to_string());
@@ -82,16 +97,23 @@ impl<'a> Site<'a> {
                 is_reachable.as_ref().map_err(Clone::clone)?;
                 attempt(&endpoint).map_err(|error| error.to_string())
             };
-            let http = |method, port, path: &str| request(method, &format!("http://{host}:{port}{path}"), &[]);
-            [
-                ("tcp publish", tcp(publish)),
-                ("tcp subscribe", tcp(|endpoint| subscriber(endpoint, Subscription::new("#")).map(drop))),
+            let http = |method, port, path: &str| request(method, &format!("http://{host}:{port}{path}"), &headers);
+            let mut attempts = match client {
+                Client::PlainProxy | Client::MarkingProxy => Vec::new(),
+                _ => vec![
+                    ("tcp publish", tcp(publish)),
+                    ("tcp subscribe", tcp(|endpoint| subscriber(endpoint, Subscription::new("#")).map(drop))),
+                ],
+            };
+            attempts.extend([
                 ("serve publish", http("POST", serve, "/v1/events?topic=tcp")),
                 ("serve subscribe", http("GET", serve, "/v1/events?filter=%23")),
                 ("metrics", http("GET", admin, "/metrics")),
                 ("statsd page", http("GET", admin, "/metrics/statsd")),
+                ("summaries", http("GET", admin, "/metrics/summaries")),
                 ("page", http("GET", admin, "/events/sources")),
-            ]
+            ]);
+            attempts
         })
     }
 
@@ -99,16 +121,20 @@ impl<'a> Site<'a> {
         self.attempts(client).into_iter().filter(|(_, result)| result.is_ok()).map(|(name, _)| name).collect()
     }
 
-    /// Returns whether a frame from the other host is published. A local user's frame after it always is.
+    /// Returns whether a frame from the other host is accepted. A local user's frame always is.
     fn accepts_remote_datagrams(&self) -> bool {
-        let endpoint = Endpoint::new(format!("127.0.0.1:{}", self.engine.tcp_port()));
-        let mut frames = subscriber(&endpoint, Subscription::new("udp/#")).unwrap();
+        let outcomes =
+            |report: &_| ["/events/accepted", "/datagrams/socket_source_refused"].map(|it| count(report, it));
+        let [accepted, refused] = outcomes(&self.engine.status());
         let port = self.engine.udp_port();
-        for (client, topic) in [(Client::OtherHost, "udp/remote"), (Client::LocalUser, "udp/local")] {
-            let frame = event(Priority::Low, topic, b"1");
+        for client in [Client::OtherHost, Client::LocalUser] {
+            let frame = event(Priority::Low, "udp", b"1");
             self.run_as(client, |host| UdpSocket::bind("0.0.0.0:0").unwrap().send_to(&frame, (host, port)).unwrap());
         }
-        topic_of_next(&mut frames) == "udp/remote"
+        let has_both = |report: &_| outcomes(report).iter().sum::<u64>() >= accepted + refused + 2;
+        let [accepted_now, refused_now] = outcomes(&self.engine.wait_until("both datagrams", has_both));
+        assert!(accepted_now > accepted);
+        refused_now == refused
     }
 
     fn stop(self) {
@@ -117,7 +143,7 @@ impl<'a> Site<'a> {
     }
 }
 
-fn publish(endpoint: &Endpoint) -> Result<(), Error> {
+pub(super) fn publish(endpoint: &Endpoint) -> Result<(), Error> {
     let publisher = Publisher::connect(endpoint, Options { give_up_after: Some(WAIT_TIMEOUT), ..Options::default() })?;
     publisher.publish(Message::new("tcp", "1"))?.wait_for(WAIT_TIMEOUT).expect("an ack before the timeout").map(drop)
 }
@@ -135,24 +161,54 @@ fn request(method: &str, url: &str, headers: &[(&str, &str)]) -> Result<(), Stri
 #[test]
 fn the_package_and_the_recipes_admit_no_other_host_and_hide_stored_events() {
     on_a_network("the_package_and_the_recipes_admit_no_other_host_and_hide_stored_events", |network| {
-        let check = |name: &str, setup: Setup, stores_events: bool| {
+        let check = |name: &str, setup: Setup| {
             let site = Site::start(network, &setup.default_udp_port(), "127.0.0.1");
             assert_eq!(site.allowed(Client::OtherHost), NOTHING, "{name}");
             assert!(!site.accepts_remote_datagrams(), "{name}");
-            assert_eq!(site.allowed(Client::LocalUser), if stores_events { PUBLISHING } else { EVERYTHING }, "{name}");
+            assert_eq!(site.allowed(Client::LocalUser), PUBLISHING, "{name}");
             assert_eq!(site.allowed(Client::Root), EVERYTHING, "{name}");
             site.stop();
         };
         let data = TempDir::new().unwrap();
         let package = fs::read_to_string(workspace_root().join("packaging/eventstream.yaml")).unwrap();
         let package = package.replace("/var/lib/eventstream", &data.path().display().to_string());
-        check("the package", Setup::default().with_http().config(&package), true);
+        check("the package", Setup::default().with_http().config(&package));
         for name in names() {
             let recipe = Recipe::install(&name);
             let text = fs::read_to_string(recipe.file(ENGINE_FILE)).unwrap();
             // The bridges are the last section, and their targets do not exist here.
             fs::write(recipe.file(ENGINE_FILE), text.split("\nbridges:").next().unwrap().to_owned() + "\n").unwrap();
-            check(&name, recipe.engine(), text.contains("\nstorage:"));
+            check(&name, recipe.engine());
+        }
+    });
+}
+
+#[test]
+fn each_port_admits_only_the_clients_that_a_setting_names() {
+    use Client::{LocalUser, MarkingProxy, OtherHost, PlainProxy, Root};
+    on_a_network("each_port_admits_only_the_clients_that_a_setting_names", |network| {
+        let users = Users::new();
+        users.add("shop", &["--publish", "#"]);
+        let rollout = Users::new();
+        rollout.add("anonymous", &["--no-token", "--admin", "metrics"]);
+        // These pages are empty for a user who may subscribe to nothing.
+        let scraping = &["metrics", "statsd page", "summaries"][..];
+        let clients = [Root, LocalUser, OtherHost, PlainProxy, MarkingProxy];
+        for (access, expected) in [
+            (String::new(), [EVERYTHING, PUBLISHING, METRICS, METRICS, METRICS]),
+            (users.section(""), [NOTHING; 5]),
+            (users.section("allow_anonymous: true"), [NOTHING; 5]),
+            (rollout.section("allow_anonymous: true"), [scraping; 5]),
+        ] {
+            for storage in [None, Some(DataDir::new())] {
+                let config = access.clone() + &storage.as_ref().map(|dir| dir.storage("")).unwrap_or_default();
+                // The engine chooses its UDP port, as if the operator had moved it.
+                let setup = Setup::default().with_http().listen("tcp_address: '::'").admin("address: '::'");
+                let site = Site::start(network, &setup.config(&config), "0.0.0.0");
+                assert!(!site.accepts_remote_datagrams(), "{config}");
+                assert_eq!(clients.map(|client| site.allowed(client)), expected, "{config}");
+                site.stop();
+            }
         }
     });
 }

@@ -95,7 +95,8 @@ fn populate(data: &Path) {
     let token = users.add("reader", &["--subscribe", "#"]);
     let inputs =
         format!("inputs: [{{udp_port: {port}, decode: flow, topic: flows, summaries: [{{topic: s, every: 1h}}]}}]\n");
-    let setup = setup(data, "zstd", &(inputs + &users.section("allow_anonymous: true")));
+    users.add("anonymous", &["--no-token", "--publish", "#", "--subscribe", "#"]);
+    let setup = setup(data, "zstd", &(inputs + &users.section("")));
     let engine = setup.start();
     assert_eq!(statuses(&engine, Priority::Medium, "a", 0..10), [DURABLE]);
     shed_one_event(&engine);

@@ -73,15 +73,17 @@ fn beside_an_input_only_loopback_may_send() {
 }
 
 #[test]
-fn an_interface_without_inputs_opens_the_port_until_a_restart() {
-    const TEST: &str = "an_interface_without_inputs_opens_the_port_until_a_restart";
+fn the_interface_option_opens_the_port_only_while_there_is_no_input() {
+    const TEST: &str = "the_interface_option_opens_the_port_only_while_there_is_no_input";
     with_host(TEST, 1, |link| {
         let Some(engine) = start(TEST, ReceivePath::Xdp, "") else { return };
+        let socket = sender(&link, "198.18.0.2", engine.udp_port());
+        socket.send(&frame()).unwrap();
+        expect(&engine, "the event", [1, 0]);
         engine.rewrite_config(&input());
         engine.ask(&["reload"]);
-        assert!(engine.wait_for_log("the next restart closes it", WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
-        sender(&link, "198.18.0.2", engine.udp_port()).send(&frame()).unwrap();
-        expect(&engine, "the event", [1, 0]);
+        socket.send(&frame()).unwrap();
+        expect(&engine, "the refusal", [1, 1]);
         engine.drain().assert_balanced();
     });
 }

@@ -72,7 +72,8 @@ fn which_device_went_silent() {
         "inputs: [{{udp_port: {syslog}, decode: syslog, topic: 'syslog/{{hostname}}'}}, \
          {{udp_port: {flows}, decode: flow, topic: flows}}]\n"
     );
-    let config = dir.storage("") + &users.section("allow_anonymous: true") + "senders: {silent_after_ms: 1000}\n";
+    users.add("anonymous", &["--no-token", "--admin", "report", "--admin", "health", "--subscribe", "#"]);
+    let config = dir.storage("") + &users.section("") + "senders: {silent_after_ms: 1000}\n";
     // The router would need a minute to become steady.
     let list = json!({"senders": [[SILENT_ROUTER, {"rhythm": {"is_steady": true}}]]});
     let saved = json!({"format": 1, "inputs": [{"input": {"name": format!("udp-{flows}")}, "list": list}]});

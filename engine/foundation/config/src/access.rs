@@ -17,11 +17,12 @@ settings! {
         /// File that lists users with their tokens or certificates and their permissions. Edit it with `eventstream
         /// user`. null turns authentication off, so that only clients on this host are served.
         pub users_file: Option<PathBuf> => nullable(FILE);
-        /// Whether unauthenticated clients have full access. null: without a users_file, any local account may publish,
-        /// but stored events can be read only by root, the engine's user and its bridges, and members of the engine's
-        /// group or of eventstream-readers. Other hosts get only metrics and health. true: any client may publish and
-        /// read, but the admin port shows other hosts event data only with a users_file. false: like null, but without
-        /// a users_file, the engine refuses to listen beyond loopback.
+        /// Whether an engine without a users_file gives every client full access. null: any local account may publish
+        /// over TCP, but only root, the engine's user and its bridges, and members of the engine's group or of
+        /// eventstream-readers may read events or use the gateway's `serve`. Other hosts get only totals and health.
+        /// true: any client may publish and read, but the admin port still shows other hosts no event data. With a
+        /// users_file, true has no effect, and fails `eventstream check`. false: like null, but the engine refuses to
+        /// listen beyond loopback without a users_file, and ignores the user `anonymous` with one.
         pub allow_anonymous: Option<bool> => nullable(Boolean);
         /// Time limit for a client to authenticate. Until it does, the engine uses at most about 6 KiB for it.
         // Long enough to survive a few lost packets on a slow link.
@@ -39,11 +40,20 @@ impl Access {
         self.users_file.is_some()
     }
 
+    /// Returns whether every client has full access.
+    pub fn is_open(&self) -> bool {
+        self.allow_anonymous == Some(true) && !self.is_on()
+    }
+
+    /// Returns whether `allow_anonymous` asks for access that the users file does not give.
+    pub fn ignores_allow_anonymous(&self) -> bool {
+        self.allow_anonymous == Some(true) && self.is_on()
+    }
+
     /// Returns whether a reload can apply `new`. Without users, the engine checks each client only once, so it cannot
     /// withdraw anonymous access.
     pub(super) fn can_become(&self, new: &Self) -> bool {
-        let closes = self.allow_anonymous == Some(true) && new.allow_anonymous != Some(true);
-        self.is_on() == new.is_on() && (self.is_on() || !closes)
+        self.is_on() == new.is_on() && (new.is_open() || !self.is_open())
     }
 }
 
@@ -59,7 +69,7 @@ impl Config {
     /// client certificates, and are not open to anonymous clients.
     pub fn local_only_ports(&self) -> Vec<&'static str> {
         let Self { listen, tcp, admin, tls, access, .. } = self;
-        if access.is_on() || access.allow_anonymous == Some(true) {
+        if access.is_on() || access.is_open() {
             return Vec::new();
         }
         let ports = [
@@ -72,12 +82,20 @@ impl Config {
         ports.into_iter().filter(is_local_only).map(|(key, ..)| key).collect()
     }
 
-    /// Returns a message for each of the [`local_only_ports`](Self::local_only_ports).
-    pub fn refused_remote_clients(&self) -> Vec<String> {
+    /// Returns a message for each setting that is meant to admit clients, but does not.
+    pub fn ineffective_access(&self) -> Vec<String> {
+        if self.access.ignores_allow_anonymous() {
+            return vec![format!(
+                "{} has no effect, because there are users. Remove it. To admit clients without a token, add the user \
+                 `anonymous` with the permissions that they need; see docs/access.md",
+                self.places.of("access.allow_anonymous")
+            )];
+        }
         let message = |key| {
             format!(
-                "{} is not a loopback address, but without users, other hosts can neither publish nor read events. \
-                 Set access.users_file, or require client certificates. To admit every host, set \
+                "{} is not a loopback address, but without users, other hosts can neither publish nor read events, \
+                 except through a TCP forwarder on this host, which passes its own permissions to them. Set \
+                 access.users_file, or require client certificates. To admit every host, set \
                  `access.allow_anonymous: true`",
                 self.places.of(key)
             )

@@ -41,8 +41,7 @@ settings! {
         /// IPv4; `0.0.0.0` accepts only IPv4. XDP steers the same addresses, except loopback and those on which another
         /// socket has bound the port.
         pub udp_address: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED) => unset_or("auto", ADDRESS);
-        /// UDP port, used by both XDP and the kernel socket. `auto` means 8082. Without users, a number also opens the
-        /// port to other hosts: see udp.allow.
+        /// UDP port, used by both XDP and the kernel socket. `auto` means 8082. udp.allow decides who may send.
         pub udp_port: u16 = 8082 => unset_or("auto", PORT);
         /// Address of the TCP listener. The default is loopback, because TCP clients can read events as well as publish
         /// them.
@@ -60,10 +59,9 @@ settings! {
     #[derive(Clone, Debug, PartialEq)]
     pub struct Udp: Default, Serialize {
         /// Networks that may send to listen.udp_port, through either XDP or the kernel socket. They can publish to any
-        /// topic. `auto` means loopback only. Without users, it means `all` if you set listen.udp_port, or if the engine
-        /// starts without inputs and you set xdp.interface or listen.udp_address. A list admits local senders only if
-        /// it includes 127.0.0.0/8 or ::1. Other datagrams are dropped and counted as `source_refused`. This list and
-        /// those under `inputs` can have 1024 entries in total.
+        /// topic. `auto` means loopback only, or `all` while the option --iface is given and there are no users or
+        /// inputs. A list admits local senders only if it includes 127.0.0.0/8 or ::1. Other datagrams are dropped and
+        /// counted as `source_refused`. This list and those under `inputs` can have 1024 entries in total.
         pub allow: Option<Senders> = None => Senders::kind_or_auto(), live;
         /// Whether a steady sender to listen.udp_port that stops becomes a finding. Turn it off if senders come and go.
         pub report_silence: bool = true => Boolean, live;

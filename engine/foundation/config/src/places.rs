@@ -4,7 +4,6 @@ use std::collections::HashMap;
 
 use super::UdpMemory;
 use super::error::Position;
-use super::native_port::Opening;
 
 /// The source of every key: a position in a file, a command-line option, or the default.
 #[derive(Clone, Debug, Default)]
@@ -23,8 +22,6 @@ pub struct Places {
     pub has_custom_handlers: bool,
     /// Whether a supervisor starts the engine, so that a missing address, interface or file costs only its own part.
     pub is_unattended: bool,
-    /// The reasons for which `listen.udp_port` is open, once the engine has started.
-    pub(super) opening: Option<Opening>,
     /// Whether `tcp.agents` has been raised for the host.
     pub(super) has_chosen_tcp_agents: bool,
     /// Whether `udp.sockets` has been chosen for the host.
@@ -56,9 +53,14 @@ impl Places {
         self.overrides.insert(key, option);
     }
 
+    /// Returns whether a command-line option set `key`.
+    pub(super) fn is_overridden(&self, key: &str) -> bool {
+        self.overrides.contains_key(key)
+    }
+
     /// Returns whether `key` is set in the file or by a command-line option.
     pub fn has(&self, key: &str) -> bool {
-        self.overrides.contains_key(key) || self.positions.contains_key(key)
+        self.is_overridden(key) || self.positions.contains_key(key)
     }
 
     /// Returns whether the file has no keys.

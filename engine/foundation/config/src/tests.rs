@@ -273,15 +273,15 @@ fn tokens_sent_over_a_network_without_tls_give_a_warning() {
 }
 
 #[test]
-fn an_admin_port_that_bypasses_the_users_gives_a_warning() {
-    let rollout = "access: {users_file: /u.yaml, allow_anonymous: true}";
-    for (sections, expected) in [
-        (&[rollout][..], false),
-        (&[rollout, "admin: {address: '::'}"], true),
-        (&["access: {allow_anonymous: true}", "admin: {address: '::'}"], false),
+fn allow_anonymous_opens_only_an_engine_without_users() {
+    for (access, is_open, is_ineffective) in [
+        ("allow_anonymous: true", true, false),
+        ("users_file: /u.yaml, allow_anonymous: true", false, true),
+        ("users_file: /u.yaml, allow_anonymous: false", false, false),
     ] {
-        let warnings = parse(&sections.join("\n")).expect("valid").warnings().concat();
-        assert_eq!(warnings.contains("without a token"), expected, "{sections:?}");
+        let config = parse(&format!("access: {{{access}}}")).expect("valid");
+        assert_eq!(config.access.is_open(), is_open, "{access}");
+        assert_eq!(config.warnings().concat().contains("has no effect"), is_ineffective, "{access}");
     }
 }
 

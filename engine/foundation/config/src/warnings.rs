@@ -26,12 +26,10 @@ impl Config {
         warnings.extend(self.table_warnings());
         warnings.extend(self.places.warnings.iter().cloned().chain(self.false_patterns()));
         warnings.extend(self.unreachable_inputs().into_iter().chain(self.unreachable_statsd_pages()));
-        warnings.extend(self.refused_remote_clients().into_iter().chain(self.refused_pages()));
+        warnings.extend(self.ineffective_access().into_iter().chain(self.refused_pages()));
         warnings.extend(self.readable_tokens().into_iter().chain(self.broadcast_access_warnings()));
         warnings.extend(self.socket_buffer_warning());
-        warnings.extend(
-            self.closing_native_port().into_iter().chain(self.unreachable_xdp()).chain(self.anonymous_admin_port()),
-        );
+        warnings.extend(self.unreachable_xdp().or_else(|| self.closed_interface()));
         if self.cluster.is_on() && self.cluster.nodes.len() == 2 {
             let place = self.places.of("cluster.nodes");
             warnings.push(format!(
@@ -81,20 +79,6 @@ impl Config {
             let (warning, place) =
                 (wildcard_warning(input.topic.as_str())?, self.places.of(&format!("inputs[{index}].topic")));
             Some(format!("{place}: {warning}, but this key takes placeholders such as {{source}}"))
-        })
-    }
-
-    /// Without users, an admin port on a network shows no events. With users, anonymous clients can read them all.
-    fn anonymous_admin_port(&self) -> Option<String> {
-        let Self { access, admin, .. } = self;
-        let is_reachable = admin.enabled && !admin.address.to_canonical().is_loopback();
-        (is_reachable && access.is_on() && access.allow_anonymous == Some(true)).then(|| {
-            format!(
-                "{} lets clients without a token read all events, summaries and senders on the admin port, which is \
-                 not on loopback. Remove it, and give the user `anonymous` only the permissions that those clients \
-                 need; see docs/access.md",
-                self.places.of("access.allow_anonymous")
-            )
         })
     }
 

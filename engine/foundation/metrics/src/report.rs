@@ -323,6 +323,9 @@ pub struct Report {
     /// The keys of the ports that listen on a network, but refuse its clients because the engine has no users.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub local_only_ports: Vec<String>,
+    /// Whether `access.allow_anonymous` is set although the engine has users.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ignores_allow_anonymous: bool,
     /// The certificates and CAs in use.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub certificates: Vec<super::CertificateReport>,

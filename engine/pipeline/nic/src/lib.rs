@@ -90,7 +90,7 @@ pub use queue::{BURST, Batch, PREFETCH_AHEAD, PREFETCHED_BYTES, Receipt, Receive
 pub use rings::fake;
 pub use rings::{Descriptor, Rings, XskStatistics};
 pub use senders::SourceRefusal;
-pub use socket_owner::tcp_owner;
+pub use socket_owner::{TcpSocket, is_own_address};
 pub use stale::program_in_the_way;
 pub use stamps::StampReader;
 pub use udp_messages::{Message, Messages};

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::TcpOptions;
 use super::gate::AUTH;
-use super::peer_gate::Caller;
+use crate::access::Route;
 
 /// Maximum size of a response. A message consists of fixed text, numbers, and serde's description of a JSON error. That
 /// description quotes at most an unknown key, and is truncated to [`DETAIL_BYTES_MAX`].
@@ -141,7 +141,7 @@ pub(super) enum Request {
     /// A `$esc/hello` request, with the notices that the client supports.
     Hello(Notices),
     /// A `$esc/caller` request.
-    Caller(Caller),
+    Caller(Route),
     /// A subscription request, which the delivery agent handles.
     Subscription(Result<ClientRequest, Refused>),
     /// A protocol topic that this engine does not accept as a request.

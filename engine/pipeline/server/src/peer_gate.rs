@@ -13,7 +13,6 @@ use eventstream_ingest::Intake;
 use eventstream_subscribe::Refusal;
 use eventstream_subscribe::client_request::ClientRequest;
 use eventstream_subscribe::request::Refused;
-use serde::Deserialize;
 
 use super::TcpBackend;
 use super::connection::Connection;
@@ -22,15 +21,6 @@ use super::gate::AUTH_REQUIRED;
 use crate::access::{PeerRule, PendingVerdict, Route, Verdict};
 
 const NOT_ALLOWED: &str = "not_allowed";
-
-/// The payload of `$esc/caller`, with which a gateway asks whether it may serve one of its own clients.
-#[derive(Debug, PartialEq, Eq, Deserialize)]
-pub(super) struct Caller {
-    #[serde(flatten)]
-    route: Route,
-    /// Whether the caller wants to read events, rather than publish them.
-    reads: bool,
-}
 
 /// The state of one admitted connection.
 #[derive(Debug)]
@@ -56,13 +46,9 @@ impl PeerGate {
         })
     }
 
-    /// Returns the response to `$esc/caller`.
-    pub(super) fn judge(&mut self, caller: &Caller, at_byte: u64) -> Poll<Vec<u8>> {
-        let verdict = match caller.reads {
-            true => self.poll_reader(caller.route),
-            false => Poll::Ready(self.rule.admit(&caller.route).inspect_err(|why| self.rule.log_refusal(why))),
-        };
-        verdict.map(|verdict| {
+    /// Returns the response to `$esc/caller`, with which a gateway asks whether it may serve one of its own clients.
+    pub(super) fn judge(&mut self, caller: Route, at_byte: u64) -> Poll<Vec<u8>> {
+        self.poll_reader(caller).map(|verdict| {
             let mut response = Vec::new();
             match verdict {
                 Ok(()) => append_ok(&mut response, &serde_json::json!({"any_caller": self.rule.is_open()})),
@@ -81,7 +67,7 @@ impl PeerGate {
 }
 
 impl TcpBackend {
-    /// Subjects clients without a certificate to `rule`.
+    /// Subjects clients without a certificate, and the callers of gateways, to `rule`.
     pub fn restricted_by(mut self, rule: Arc<PeerRule>) -> Self {
         self.reader.hello_response.advertise(CALLER_FEATURE);
         self.peer_rule = Some(rule);
@@ -92,15 +78,15 @@ impl TcpBackend {
     /// returns `false`.
     pub(super) fn admit_peer(&mut self, connection: &mut Connection, intake: &mut Intake) -> bool {
         let has_certificate = connection.origin.as_ref().is_some_and(|origin| origin.certificate_names().is_some());
-        let Some(rule) = self.peer_rule.clone().filter(|_| !has_certificate) else { return true };
+        let Some(rule) = self.peer_rule.clone() else { return true };
         let route = Route::of(connection.tcp_socket());
-        if let Err(message) = rule.admit(&route) {
+        if !has_certificate && let Err(message) = rule.admit(&route) {
             rule.log_refusal(&message);
             let fault = Fault { code: AUTH_REQUIRED, message, at_byte: connection.position };
             self.reader.end_with(connection, intake, fault, self.now);
             return false;
         }
-        connection.peer_gate = Some(Box::new(PeerGate { rule, route, is_reader: false, pending: None }));
+        connection.peer_gate = Some(Box::new(PeerGate { rule, route, is_reader: has_certificate, pending: None }));
         true
     }
 }

@@ -312,7 +312,7 @@ fn control(
             }
         }
         Request::Caller(caller) if let Some(gate) = &mut connection.peer_gate => {
-            let Poll::Ready(response) = gate.judge(&caller, frame_at) else { return Some(Stop::NoRequestRoom) };
+            let Poll::Ready(response) = gate.judge(caller, frame_at) else { return Some(Stop::NoRequestRoom) };
             if let Some(out) = connection.answer() {
                 out.extend_from_slice(&response);
             }

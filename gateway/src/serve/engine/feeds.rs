@@ -16,7 +16,6 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::broadcast::{Receiver, Sender};
 
 use super::Engine;
-use super::peers::Intent;
 use super::upstream::Upstream;
 use crate::serve::caller::{Caller, Token};
 use crate::serve::problem::Problem;
@@ -90,7 +89,7 @@ impl Feeds {
 impl Engine {
     /// Joins the feed for these topics, starting it if necessary.
     pub async fn listen(self: &Arc<Self>, caller: &Caller, topics: Topics) -> Result<Listener, Problem> {
-        self.admit(caller, Intent::Read).await?;
+        self.admit(caller).await?;
         let key = (caller.token.clone(), topics);
         loop {
             let cell = lock(&self.feeds.0).entry(key.clone()).or_default().clone();

@@ -28,7 +28,7 @@ use eventstream_client::{Acknowledgement, Error, Message, Subscription};
 use self::attempts::Attempts;
 use self::connector::Connector;
 use self::feeds::Feeds;
-use self::peers::{Intent, Peers};
+use self::peers::Peers;
 use self::publishers::Publishers;
 use self::upstream::Upstream;
 use super::caller::Caller;
@@ -65,7 +65,7 @@ impl Engine {
     /// Checks whether the engine accepts this caller. Only the first request with a given token waits for the engine.
     pub async fn authenticate(&self, caller: &Caller) -> Result<(), Problem> {
         self.attempts.authenticate(caller).await?;
-        self.admit(caller, Intent::Publish).await
+        self.admit(caller).await
     }
 
     /// Submits events to the engine, preserving the order of calls. Returns a future with the outcome of each event,
@@ -98,7 +98,7 @@ impl Engine {
     /// Subscribes over a dedicated connection. Tries each cluster node in turn, because only one node may be able to
     /// serve the subscription.
     pub async fn subscribe(&self, caller: &Caller, subscription: Subscription) -> Result<Upstream, Problem> {
-        self.admit(caller, Intent::Read).await?;
+        self.admit(caller).await?;
         let can_fail_over = self.connector.nodes.len() > 1;
         let subscribe =
             |node| Upstream::subscribe(node, &self.attempts, &caller.token, subscription.clone(), can_fail_over);

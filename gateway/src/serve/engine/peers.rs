@@ -1,12 +1,13 @@
-//! Asks an engine without users whether a caller may publish or read.
+//! Asks an engine without users whether a caller is one of its readers, who alone may use the gateway.
 //!
 //! Such an engine admits clients by their host and local account. It sees every caller as the gateway's account, so the
 //! gateway passes on the caller's connection, and the engine judges that instead. The gateway needs no privilege for it.
 //!
-//! - **Overload**: only a few questions are in flight. There are none for a publisher on loopback, and about one a
+//! - **Overload**: only a few questions are in flight. There is one for each admitted connection, or about one a
 //!   second if the engine's verdict does not depend on the caller.
 
 use std::sync::Mutex;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -25,14 +26,8 @@ use crate::sync::lock;
 const QUESTIONS_MAX: usize = 16;
 /// How long the gateway relies on a verdict for any caller. The engine's next run may have other settings.
 const VERDICT_TTL: Duration = Duration::from_secs(1);
-/// Interval at which a publisher's question is repeated while the engine restarts.
+/// Interval at which a question is repeated while the engine restarts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Intent {
-    Publish,
-    Read,
-}
 
 pub struct Peers {
     questions: Semaphore,
@@ -54,27 +49,28 @@ impl Peers {
 
 impl Engine {
     /// Checks what only the gateway can check about a caller. The engine enforces the permissions of a token itself.
-    pub(super) async fn admit(&self, caller: &Caller, intent: Intent) -> Result<(), Problem> {
-        let Peer { client, server } = caller.peer;
-        let is_local = client.ip().to_canonical().is_loopback() && !caller.is_proxied;
-        if (intent == Intent::Publish && is_local) || self.peers.is_open() {
+    pub(super) async fn admit(&self, caller: &Caller) -> Result<(), Problem> {
+        let Peer { client, server, is_admitted } = &caller.peer;
+        let is_known = || (is_admitted.load(Ordering::Relaxed) && !caller.is_proxied) || self.peers.is_open();
+        if is_known() {
             return Ok(());
         }
         let started = Instant::now();
         let ask = async {
             let _turn = self.peers.questions.acquire().await;
-            if self.peers.is_open() {
+            if is_known() {
                 return Ok(CallerVerdict::Admitted);
             }
-            let reads = intent == Intent::Read;
-            let question = json!({"client": client, "server": server, "proxied": caller.is_proxied, "reads": reads});
+            // An engine of 0.6.0 requires `reads`, and may still run during an upgrade.
+            let question = json!({"client": client, "server": server, "proxied": caller.is_proxied, "reads": true});
             let verdict = loop {
                 match self.connector.judge_caller(&question.to_string()).await {
-                    Err(_) if !reads && started.elapsed() < GIVE_UP_AFTER => sleep(RETRY_INTERVAL).await,
+                    Err(_) if started.elapsed() < GIVE_UP_AFTER => sleep(RETRY_INTERVAL).await,
                     verdict => break verdict?,
                 }
             };
             *lock(&self.peers.open_at) = matches!(verdict, CallerVerdict::AnyCaller).then(Instant::now);
+            is_admitted.fetch_or(matches!(verdict, CallerVerdict::Admitted), Ordering::Relaxed);
             Ok(verdict)
         };
         let late = |_| Err(Error::Socket(format!("no response within {CHECK_TIMEOUT:?}")));

@@ -8,7 +8,6 @@ use tokio::time::timeout;
 
 use super::Engine;
 use super::connector::{Node, Stream, explained};
-use super::peers::Intent;
 use crate::serve::caller::{Caller, Token};
 use crate::serve::problem::Problem;
 
@@ -29,7 +28,7 @@ fn unreachable(reason: impl std::fmt::Display) -> Problem {
 impl Engine {
     /// Starts a search on the first node that responds. Returns it with its first item.
     pub async fn search(&self, caller: &Caller, search: &Search) -> Result<(RunningSearch, SearchItem), Problem> {
-        self.admit(caller, Intent::Read).await?;
+        self.admit(caller).await?;
         let started = self.connector.first_reachable(|node| self.search_at(node, &caller.token, search)).await;
         started.inspect_err(|problem| self.attempts.note(&caller.token, problem))
     }

@@ -37,7 +37,7 @@ pub(super) fn guarded(router: Router, access: Arc<AccessControl>) -> Router {
 
 /// Returns the permission required to access `path`. All other paths expose the same data as the report, so they
 /// require the same permission as the report.
-pub(super) const fn action_of(path: &str) -> AdminAction {
+const fn action_of(path: &str) -> AdminAction {
     match path.as_bytes() {
         b"/metrics" | b"/metrics/summaries" | b"/metrics/statsd" => AdminAction::Metrics,
         b"/health" | b"/readyz" => AdminAction::Health,
@@ -215,6 +215,6 @@ mod tests {
             assert_eq!(refused(&operator, origin).is_some(), is_refused, "{origin:?}");
         }
         assert!(refused(&Identity::of(reader), None).unwrap().contains("admin: [control]"));
-        assert!(refused(&Identity::unlimited("anonymous"), None).is_some());
+        assert!(refused(&Identity::unlimited("this process"), None).is_some());
     }
 }

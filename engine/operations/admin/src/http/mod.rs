@@ -29,7 +29,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use eventstream_control::engine::Control;
 use eventstream_metrics::Finding;
 use serde_json::{Value, json};
@@ -37,7 +37,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-use self::viewers::Reader;
+use self::viewers::{Judge, Reader};
 use super::page;
 use super::prometheus::{self, Readings, SlowReadings};
 use super::viewer::{Redactor, Viewer};
@@ -76,7 +76,7 @@ pub fn start(address: SocketAddr, control: Control) -> Result<(SocketAddr, JoinH
         .with_state(control.clone())
         // Merge the page before adding the guard, so that the guard covers it too.
         .merge(page::routes(control.clone()));
-    router = viewers::judged(router, control.clone(), is_loopback);
+    router = router.layer(Extension(Judge { control: control.clone(), is_loopback }));
     // With TLS, the browser checks the name against the certificate.
     if is_loopback && control.admin_tls().is_none() {
         router = hosts::guarded(router, control.admin_hosts(), control.access().is_some());

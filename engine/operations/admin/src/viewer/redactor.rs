@@ -56,6 +56,7 @@ impl<'a> Redactor<'a> {
             alerts: _,
             down_parts: _,
             local_only_ports: _,
+            ignores_allow_anonymous: _,
             certificates: _,
             queues: _,
             queues_below_require: _,

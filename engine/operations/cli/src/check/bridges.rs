@@ -24,7 +24,8 @@ pub fn request(config: &Config, path: Option<&Path>) -> Result<Option<Request>, 
     let engine = EngineSettings {
         address: own_address(config.listen.tcp_address, config.listen.tcp_port).to_string(),
         needs_tls: config.tls.is_on(),
-        needs_credentials: has_only_named_users && config.access.allow_anonymous != Some(true),
+        // A file that relied on `allow_anonymous` must still start its inputs. Its bridges then report the refusal.
+        needs_credentials: has_only_named_users && !config.access.ignores_allow_anonymous(),
         logs_json: config.log.format == LogFormat::Json,
         ..EngineSettings::default()
     };

@@ -53,7 +53,7 @@ fn obstacle(directory: &Path) -> Option<String> {
 fn user_warnings(config: &Config) -> Vec<String> {
     let Some(Ok(users)) = config.access.users_file.as_ref().map(load_users) else { return Vec::new() };
     let mut warnings = Vec::new();
-    if config.access.allow_anonymous.is_some() && users.iter().any(User::is_anonymous) {
+    if config.access.allow_anonymous == Some(false) && users.iter().any(User::is_anonymous) {
         let place = config.places.of("access.allow_anonymous");
         warnings.push(format!("{place} overrides the user `anonymous`; remove this key"));
     }
@@ -61,7 +61,7 @@ fn user_warnings(config: &Config) -> Vec<String> {
     let filters = Vec::from_iter(scrapers.flat_map(|user| &user.subscribe));
     for input in config.inputs.iter().filter(|input| input.configures_statsd_page()) {
         let is_readable = |feed: &Feed<'_>| filters.iter().any(|filter| feed.reaches(filter.as_str()));
-        if config.access.allow_anonymous != Some(true) && !Feed::of_input(config, input).iter().any(is_readable) {
+        if !Feed::of_input(config, input).iter().any(is_readable) {
             warnings.push(format!(
                 "{}: no user can read input {} at /metrics/statsd; give one `admin: [metrics]`, and the input's topics \
                  in `subscribe`",

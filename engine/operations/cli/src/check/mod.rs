@@ -44,7 +44,7 @@ impl CheckOptions {
             LayoutOptions { config: Some(self.config.clone()), iface: Vec::new(), cpus: None, node: self.node };
         let mut config = configured(&layout)?;
         // `run` only warns, so that an upgrade leaves the inputs running.
-        if let Some(error) = config.refused_remote_clients().into_iter().next() {
+        if let Some(error) = config.ineffective_access().into_iter().next() {
             return Err(error);
         }
         config.load_tables()?;

@@ -57,10 +57,9 @@ fn input(config: &Config, input: &Input, bridges: &[BridgeOutline]) -> Vec<Strin
 
 fn ports(config @ Config { listen, tcp, tls, admin, access, .. }: &Config) -> Vec<String> {
     let login = |tls: &Tls| match () {
-        () if access.allow_anonymous == Some(true) => "no token is needed",
+        () if access.is_open() => "no token is needed",
         () if access.is_on() => "the users file sets the permissions",
         () if tls.client_ca_file.is_some() => "a client certificate is needed",
-        () if config.storage.directory.is_none() => "only for this host",
         () => "only for this host, and events only for root, the engine's group and eventstream-readers",
     };
     let mut lines = Vec::new();

@@ -72,7 +72,6 @@ impl<F: Handlers> EngineBuilder<F> {
         config.places.has_custom_handlers = self.handlers.are_custom();
         config.validate().map_err(|errors| EngineError(errors.to_string()))?;
         config.load_tables().map_err(EngineError)?;
-        config.pin_native_port();
         if disk_budget::fit_defaults(config) {
             tracing::info!(
                 target: LOG_TARGET, retention_bytes = config.storage.policy.retention_bytes,

@@ -16,7 +16,7 @@ use super::rate::Rate;
 #[derive(Debug)]
 pub struct Identity {
     name: Box<str>,
-    /// Whether everything is allowed. Set for in-process clients, and by `access.allow_anonymous`.
+    /// Whether everything is allowed. Set for in-process clients.
     is_unlimited: bool,
     has_credentials: bool,
     publish: Vec<TopicFilter>,

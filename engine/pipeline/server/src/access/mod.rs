@@ -15,6 +15,7 @@
 
 mod failures;
 mod identity;
+mod locality;
 mod names;
 mod peers;
 mod rate;
@@ -36,9 +37,10 @@ use eventstream_metrics::{Counter, CounterBlock, Counters};
 use eventstream_text::throttle::Throttle;
 use failures::Failures;
 pub use identity::Identity;
+pub use locality::Route;
 use names::NameSet;
 pub(crate) use peers::PendingVerdict;
-pub use peers::{PeerRule, Route, Verdict};
+pub use peers::{PeerRule, Verdict};
 pub use readers::GATEWAY_USER;
 pub use token::Token;
 pub(crate) use token::hash_of;
@@ -77,7 +79,7 @@ pub enum Denied {
 pub struct Directory {
     by_token: HashMap<TokenHash, Arc<Identity>>,
     by_certificate: HashMap<Box<str>, Arc<Identity>>,
-    /// The identity of unauthenticated clients, if anonymous access is allowed.
+    /// The identity of unauthenticated clients, if there is a user `anonymous`.
     anonymous: Option<Arc<Identity>>,
     auth_timeout: Duration,
     max_failures: u32,
@@ -91,7 +93,9 @@ impl Directory {
         let Some(path) = &config.access.users_file else { return Err("access.users_file is not set".to_owned()) };
         let users = eventstream_config::load_users(path);
         let users = users.map_err(|errors| format!("{}: {errors}", config.places.of("access.users_file")))?;
-        if let Some(user) = users.iter().find(|user| user.is_anonymous() && config.access.allow_anonymous.is_some()) {
+        if config.access.allow_anonymous == Some(false)
+            && let Some(user) = users.iter().find(|user| user.is_anonymous())
+        {
             tracing::warn!(
                 target: LOG_TARGET, file = %path.display(), line = user.line,
                 "the user `anonymous` has no effect until you remove {}", config.places.of("access.allow_anonymous")
@@ -103,9 +107,9 @@ impl Directory {
     pub fn new(users: Vec<User>, access: &eventstream_config::Access) -> Self {
         let (mut by_token, mut by_certificate) = (HashMap::new(), HashMap::new());
         let reserved = Arc::new(NameSet::new(users.iter().flat_map(|user| &user.durable_names)));
-        let mut anonymous = (access.allow_anonymous == Some(true)).then(|| Arc::new(Identity::unlimited("anonymous")));
+        let mut anonymous = None;
         for user in users {
-            let is_anonymous = user.is_anonymous() && access.allow_anonymous.is_none();
+            let is_anonymous = user.is_anonymous() && access.allow_anonymous != Some(false);
             let (token, certificate) = (user.token_sha256, user.certificate.clone());
             let identity = Arc::new(Identity::of(user).with_reserved_names(reserved.clone()));
             if is_anonymous {
@@ -120,7 +124,7 @@ impl Directory {
 
     /// Like [`load`](Self::load), but a file that cannot be used gives a directory that admits no client.
     pub fn load_or_close(config: &Config) -> Self {
-        let closed = |error| Self { anonymous: None, failure: Some(error), ..Self::new(Vec::new(), &config.access) };
+        let closed = |error| Self { failure: Some(error), ..Self::new(Vec::new(), &config.access) };
         Self::load(config).unwrap_or_else(closed)
     }
 
@@ -135,7 +139,7 @@ impl Directory {
         }
         let (tokens, certificates) = (self.by_token.len(), self.by_certificate.len());
         tracing::info!(
-            target: LOG_TARGET, tokens, certificates, allow_anonymous = self.anonymous.is_some(),
+            target: LOG_TARGET, tokens, certificates, has_anonymous_user = self.anonymous.is_some(),
             "client authentication is enabled"
         );
     }
@@ -309,6 +313,8 @@ mod tests {
         access.reload(directory("users: []", &open));
         assert_ne!(access.version(), version);
         assert_eq!(name(access.identify(&credential)), None, "the token's user was removed");
+        assert_eq!(name(access.identify(&Credential::Nothing)), None, "only a user admits anonymous clients");
+        access.reload(directory("users: [{name: anonymous}]", &open));
         for unknown in [certificate(&["b.example"]), Credential::Nothing] {
             assert_eq!(name(access.identify(&unknown)).as_deref(), Some("anonymous"));
         }

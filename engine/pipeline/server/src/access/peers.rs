@@ -1,25 +1,24 @@
 //! Decides what a client may do if the engine has no users.
 //!
-//! Any process on this host may publish. If events are stored, only the [`readers`](super::readers) may subscribe or
-//! search, so that the ports reveal no more than the files do. Other hosts and proxies are refused.
-//! `access.allow_anonymous` lifts both restrictions.
+//! Any process on this host may publish over TCP. Only the [`readers`](super::readers) may see events, so that the ports
+//! reveal no more than the files do, or use the gateway, which a proxy could expose. Other hosts and proxies are refused.
+//! `access.allow_anonymous` lifts these restrictions.
 //!
 //! - **Threads**: the TCP agents and the admin port. The user database can be remote, so the agents leave its queries to
 //!   a thread that starts on first use.
 //! - **Overload**: a connection has at most one query waiting, and is not read until it completes.
 //! - **Invariant**: a client whose user is unknown reads nothing. Each refusal names the step that grants access.
 
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use eventstream_config::Config;
 use eventstream_core::runtime::{confine, lock};
-use eventstream_nic::{describe, tcp_owner};
 use eventstream_text::throttle::Throttle;
 
 use super::LOG_TARGET;
+use super::locality::{Host, Route};
 use super::readers::Readers;
 
 /// The settings that admit any client.
@@ -31,51 +30,24 @@ pub type Verdict = Result<(), String>;
 /// A verdict that may still be waiting for the user database.
 pub(crate) type PendingVerdict = Arc<OnceLock<Verdict>>;
 
-/// A client's TCP connection to the engine, or to a gateway in front of it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
-pub struct Route {
-    pub client: SocketAddr,
-    pub server: SocketAddr,
-    /// Whether the client is a reverse proxy, whose own clients are unknown.
-    #[serde(default)]
-    pub proxied: bool,
-}
-
-impl Route {
-    /// Returns the route of an accepted socket. A client that has already reset it has an unspecified address.
-    pub fn of(socket: impl std::os::fd::AsFd) -> Self {
-        let unknown = SocketAddr::from(([0, 0, 0, 0], 0));
-        let address = |found: Option<_>| found.and_then(|found| SocketAddr::try_from(found).ok()).unwrap_or(unknown);
-        let client = address(rustix::net::getpeername(&socket).ok().flatten());
-        Self { client, server: address(rustix::net::getsockname(&socket).ok()), proxied: false }
-    }
-
-    /// Returns whether the client runs on this host. Its source address is then the one that it connected to, unless one
-    /// of them is on loopback.
-    pub fn is_local(&self) -> bool {
-        let [client, server] = [self.client, self.server].map(|end| end.ip().to_canonical());
-        client.is_loopback() || server.is_loopback() || (client == server && !client.is_unspecified())
-    }
-}
-
 /// The rule for clients of an engine without users. Shared by all threads that serve clients.
 #[derive(Debug)]
 pub struct PeerRule {
-    /// Whether `access.allow_anonymous` is set. Relaxed: it guards no other data.
+    /// Whether `access.allow_anonymous` is in effect. Relaxed: it guards no other data.
     is_open: AtomicBool,
-    stores_events: bool,
+    host: Host,
     readers: Readers,
     /// The CPUs for the thread that queries the user database.
     cpus: Vec<u32>,
-    queries: Mutex<Option<Sender<(u32, PendingVerdict)>>>,
+    queries: Mutex<Option<Sender<(Route, PendingVerdict)>>>,
     refusal_log: Throttle<60>,
 }
 
 impl PeerRule {
     pub fn new(config: &Config, control_cpus: &[u32]) -> Self {
         Self {
-            is_open: AtomicBool::new(config.access.allow_anonymous == Some(true)),
-            stores_events: config.storage.directory.is_some(),
+            is_open: AtomicBool::new(config.access.is_open()),
+            host: Host::of_this_process(),
             readers: Readers::of_this_process(),
             cpus: control_cpus.to_vec(),
             queries: Mutex::default(),
@@ -92,52 +64,47 @@ impl PeerRule {
         self.is_open.load(Ordering::Relaxed)
     }
 
-    /// Decides whether the client may connect and publish.
-    pub(crate) fn admit(&self, route: &Route) -> Verdict {
-        let client = route.client.ip().to_canonical();
-        let refused = match route.is_local() {
-            _ if self.is_open() => return Ok(()),
-            true if !route.proxied => return Ok(()),
-            true => "requests through a proxy, or for another name than localhost".to_owned(),
-            false => client.to_string(),
-        };
-        Err(format!("the engine has no users, so it serves only its own host. To admit {refused}, {REMEDY}"))
+    /// Returns whether the client runs on this host.
+    pub fn is_local(&self, route: &Route) -> bool {
+        self.host.has_client(route)
     }
 
-    /// Decides whether the client may read events. It may wait for the user database.
+    /// Decides whether the client may connect and publish.
+    pub(crate) fn admit(&self, route: &Route) -> Verdict {
+        if self.is_open() {
+            return Ok(());
+        }
+        let refused = match self.is_local(route) {
+            true if !route.proxied => return Ok(()),
+            true => "requests through a proxy, or for another name than localhost".to_owned(),
+            false => route.client.ip().to_canonical().to_string(),
+        };
+        let served = if self.host.is_user_namespace() { "loopback in its user namespace" } else { "its own host" };
+        Err(format!("the engine has no users, so it serves only {served}. To admit {refused}, {REMEDY}"))
+    }
+
+    /// Decides whether the client is a reader. It may wait for the user database.
     pub fn admit_reader(&self, route: &Route) -> Verdict {
-        self.doubtful_user(route)?.map_or(Ok(()), |uid| judge(self.readers, uid))
+        self.evident_verdict(route).unwrap_or_else(|| look_up(self.host, self.readers, route))
     }
 
     /// Like [`admit_reader`](Self::admit_reader), but never waits.
     pub(crate) fn start_admitting_reader(&self, route: &Route) -> PendingVerdict {
-        match self.doubtful_user(route) {
-            Ok(Some(uid)) => self.query(uid),
-            decided => Arc::new(decided.map(drop).into()),
-        }
+        self.evident_verdict(route).map_or_else(|| self.query(*route), |verdict| Arc::new(verdict.into()))
     }
 
-    /// Returns the client's user if the verdict depends on the user database, or `None` if the client may read.
-    fn doubtful_user(&self, route: &Route) -> Result<Option<u32>, String> {
-        self.admit(route)?;
-        if self.is_open() || !self.stores_events {
-            return Ok(None);
-        }
-        let uid = tcp_owner(route.client, route.server).map_err(|error| {
-            let error = describe(&error);
-            format!(
-                "the kernel does not report which local user has connected ({error}), so the client may not read \
-                 events. Load the module tcp_diag, or {REMEDY}"
-            )
-        })?;
-        Ok(Some(uid).filter(|uid| !self.readers.is_privileged(*uid)))
+    /// Returns whether the client is a reader, if that can be decided without waiting.
+    fn evident_verdict(&self, route: &Route) -> Option<Verdict> {
+        let is_privileged = || self.host.evident_account(route).is_some_and(|uid| self.readers.is_privileged(uid));
+        let verdict = self.admit(route);
+        (verdict.is_err() || self.is_open() || is_privileged()).then_some(verdict)
     }
 
-    fn query(&self, uid: u32) -> PendingVerdict {
+    fn query(&self, route: Route) -> PendingVerdict {
         let mut queries = lock(&self.queries);
         let sender = queries.get_or_insert_with(|| self.spawn_thread());
         let verdict = PendingVerdict::default();
-        if sender.send((uid, verdict.clone())).is_err() {
+        if sender.send((route, verdict.clone())).is_err() {
             *queries = None;
             let _ = verdict.set(Err("the engine cannot start a thread to look up the client's user; try again".into()));
         }
@@ -145,15 +112,15 @@ impl PeerRule {
     }
 
     /// Starts the thread that queries the user database. If that fails, the returned channel is disconnected.
-    fn spawn_thread(&self) -> Sender<(u32, PendingVerdict)> {
-        let (sender, queries) = channel::<(u32, PendingVerdict)>();
-        let readers = self.readers;
+    fn spawn_thread(&self) -> Sender<(Route, PendingVerdict)> {
+        let (sender, queries) = channel::<(Route, PendingVerdict)>();
+        let Self { host, readers, .. } = *self;
         let cpus = self.cpus.clone();
         let run = move || {
             // The thread inherits an agent's CPU, where it would only add latency.
             let _ = confine(&cpus);
-            for (uid, verdict) in queries {
-                let _ = verdict.set(judge(readers, uid));
+            for (route, verdict) in queries {
+                let _ = verdict.set(look_up(host, readers, &route));
             }
         };
         let _ = std::thread::Builder::new().name("readers".into()).spawn(run);
@@ -168,6 +135,13 @@ impl PeerRule {
     }
 }
 
-fn judge(readers: Readers, uid: u32) -> Verdict {
+/// Decides whether a local client is a reader. It may wait for the user database.
+fn look_up(host: Host, readers: Readers, route: &Route) -> Verdict {
+    let uid = host.account(route).map_err(|error| {
+        format!(
+            "the kernel does not show which local user has connected ({error}), so the client may not read events. \
+             To admit it, {REMEDY}"
+        )
+    })?;
     readers.check(uid).map_err(|why| format!("{why}, or {REMEDY}"))
 }

@@ -1,4 +1,4 @@
-//! The local accounts that may read stored events if the engine has no users: root, the engine's user, the user of the
+//! The local accounts that may read events if the engine has no users: root, the engine's user, the user of the
 //! packaged bridges, and the members of the engine's group or of `eventstream-readers`.
 
 use std::ffi::CString;
@@ -27,6 +27,9 @@ impl Readers {
 
     /// Looks `uid` up in the user database, which may block. The error says how to make the account a reader.
     pub fn check(self, uid: u32) -> Result<(), String> {
+        if self.is_privileged(uid) {
+            return Ok(());
+        }
         let failed = |error: &dyn std::fmt::Display| {
             format!("cannot look up the local user {uid}, who therefore may not read events: {error}. Try again")
         };
@@ -47,7 +50,7 @@ impl Readers {
             None => format!("groupadd {READERS_GROUP} && "),
         };
         Err(format!(
-            "the local user {name} may not read events. As root, run `{create}usermod -aG {READERS_GROUP} {name}`"
+            "the local user {name} may neither read events nor use the gateway. As root, run `{create}usermod -aG {READERS_GROUP} {name}`"
         ))
     }
 }

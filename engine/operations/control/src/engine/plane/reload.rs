@@ -57,7 +57,6 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         // Port 0 means any free port, so keep the current one.
         config.listen.udp_port = guarded.config.listen.udp_port;
     }
-    let has_new_senders = config.continue_native_port(&guarded.config);
     refit_defaults(&mut config, &guarded.config);
     let mut diff = diff_reload(&guarded.config, &config);
     if let Some(warning) = config.shard_order_warning(plane.run.plan.shards)
@@ -77,12 +76,13 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
     read_waiting(guarded);
     // A new input can cause dead letters as soon as it opens.
     omit_payloads(&plane.observers.omitted_payloads, &[&guarded.config, &config]);
+    let has_new_senders = config.udp.allow != guarded.config.udp.allow;
     let has_down_inputs = !guarded.pipeline.inputs.down.errors.is_empty();
     if config.inputs != guarded.config.inputs || has_new_senders || has_down_inputs {
         // Keep the other settings that affect inputs as they are, because changing them needs a restart.
         let mut inputs =
             Config { inputs: config.inputs.clone(), places: config.places.clone(), ..guarded.config.clone() };
-        inputs.reload_native_port(&config);
+        inputs.udp.allow.clone_from(&config.udp.allow);
         let (mut warnings, logged) = (config.warnings(), config.table_warnings());
         warnings.retain(|warning| !logged.contains(warning));
         let ControlState { pipeline, config, .. } = &mut *guarded;
@@ -91,7 +91,7 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         for input in inputs.inputs.iter().filter(|input| !config.inputs.contains(input)) {
             tracing::info!(target: LOG_TARGET, "{}", inputs.describe_input(input));
         }
-        config.reload_native_port(&inputs);
+        config.udp.allow = inputs.udp.allow;
         config.inputs = inputs.inputs;
         // The sockets keep their number and size until a restart, but the host's limit may have changed.
         config.places.udp_memory = inputs.places.udp_memory;
@@ -118,7 +118,7 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
     // Keep the old values of settings that need a restart, so that every reload reports them until then.
     let storage = guarded.config.storage.clone();
     guarded.config.apply_live_keys(&config);
-    if guarded.config.access.allow_anonymous == Some(true) {
+    if guarded.config.access.is_open() {
         plane.services.peer_rule.open();
     }
     if storage != guarded.config.storage {

@@ -75,6 +75,7 @@ pub(super) fn check_health(plane: &ControlPlane, guarded: &mut ControlState) -> 
         xdp_cut_packets: guarded.pipeline.interface.cut_packets(),
         nic_drops: guarded.pipeline.interface.nic_drops(guarded.restarts.earlier.as_ref()),
         down_parts: parts::down(plane, guarded),
+        ignores_allow_anonymous: guarded.config.access.ignores_allow_anonymous(),
         local_only_ports: guarded.config.local_only_ports().into_iter().map(str::to_owned).collect(),
         certificates: parts::certificates(plane, guarded),
         multicast_failures: guarded.pipeline.inputs.groups.failures(),

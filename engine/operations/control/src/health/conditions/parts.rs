@@ -36,6 +36,15 @@ pub(super) const CONDITIONS: &[Condition] = &[
         ..WARNING
     },
     Condition {
+        name: "allow_anonymous_ignored",
+        title: "access.allow_anonymous has no effect, because there are users",
+        remedy: "Remove the key. Give each client a token, or add the user `anonymous`. See docs/access.md#users.",
+        detect: |all, out| {
+            out.add_some(all.report.ignores_allow_anonymous.then(|| "Only the users file admits clients.".to_owned()));
+        },
+        ..WARNING
+    },
+    Condition {
         name: "xdp_not_started",
         title: "XDP has not started on an interface, so the kernel socket receives its datagrams",
         remedy: "Restart the engine once the interface exists.",
