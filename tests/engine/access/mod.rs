@@ -4,6 +4,7 @@ mod admin;
 mod certificates;
 mod defaults;
 mod host;
+mod ids;
 mod isolation;
 mod limits;
 mod locality;

@@ -341,6 +341,7 @@ fn recovery_follows_references_between_dead_letter_queues() {
         class: first.class,
         reason: DeadLetterReason::ShedEmergency,
         arrival_ns: first.time_ns,
+        user: first.user,
         frame: first.frame,
     };
     let mut shed = queue(LetterQueue::Shed);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use eventstream_core::frame::Class;
 use eventstream_core::letter_options::LetterOptions;
 use eventstream_core::log_options::Fsync;
+use eventstream_core::user::UserTag;
 use eventstream_metrics::DeadLetterReason;
 use eventstream_storage::directory::{DataDirectory, Owner};
 use eventstream_storage::disk::RealDisk;
@@ -36,7 +37,8 @@ fn filled(path: &Path) {
         let (mut open, _) = Letters::open(Arc::new(RealDisk), &directory.letters(queue), queue, &options).unwrap();
         for (second, (_, reason, topic)) in (1000..).zip(letters).filter(|(_, letter)| letter.0 == queue) {
             let frame = frame(topic, b"payload");
-            let letter = Letter { class: Class::Transactional, reason, arrival_ns: 5, frame: &frame };
+            let letter =
+                Letter { class: Class::Transactional, reason, arrival_ns: 5, user: UserTag::NONE, frame: &frame };
             open.append(&letter, (None, None), second * 1_000_000_000, None).unwrap();
         }
         open.close(0).unwrap();

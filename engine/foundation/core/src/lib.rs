@@ -34,5 +34,6 @@ pub mod retention;
 pub mod runtime;
 pub mod storage_report;
 mod sync;
+pub mod user;
 
 pub use eventstream_tcp_info as tcp_info;

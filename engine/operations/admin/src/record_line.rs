@@ -2,6 +2,7 @@
 
 use eventstream_client::wire;
 use eventstream_core::frame::{FLAG_ID, FLAG_TIME, FrameHeader, PRIORITY_MASK, Priority};
+use eventstream_core::user::UserTag;
 use eventstream_json::{Dialect, EventLine, Id, LetterReference, ParsedLine, RecordLine};
 use eventstream_metrics::{DeadLetterReason, NO_QUORUM};
 use eventstream_search::time;
@@ -125,6 +126,7 @@ pub fn record_of<'f>(line: &'f RecordLine<'_>, frame: &'f [u8]) -> Result<Record
         origin: None,
         consumer,
         rejection: line.rejection.as_deref().filter(|text| (1..=REJECTION_BYTES_MAX).contains(&text.len())),
+        user: UserTag::NONE,
         frame,
     })
 }
@@ -187,7 +189,7 @@ mod tests {
             frame[4] = frame[4] & !PRIORITY_MASK | head & PRIORITY_MASK;
             let view = RecordView {
                 offset: 5, epoch: 6, time_ns: 7, class: Class::Batch, kind: Kind::DeadLetter, reason: 8, arrival_ns: Some(3), origin: None, consumer: Some("g.1"),
-                rejection: Some("no card"),
+                rejection: Some("no card"), user: UserTag::NONE,
                 reference: Some(Reference { queue: LetterQueue::Shed, epoch: 1, offset: 9 }), frame: &frame,
             };
             let text = serde_json::to_string(&line_of(&view)).unwrap();

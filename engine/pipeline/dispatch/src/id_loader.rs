@@ -64,7 +64,7 @@ impl<'c> IdLoader<'c> {
         let Some(id) = id else { return false };
         let claimer = &mut *self.claimer;
         let (scope, topic) = (claimer.scope(), record.event().topic_bytes());
-        let is_new = claimer.insert_at(scope.key(id, || topic), self.now, outcome);
+        let is_new = claimer.insert_at(scope.key(id, record.user(), || topic), self.now, outcome);
         // A record does not show whether it came from a client or from an input, and input ids have their own scope.
         if scope != Scope::Global && self.claiming.inputs.iter().any(|input| input.may_have(topic)) {
             claimer.insert_at(EventId(id), self.now, outcome);

@@ -1,7 +1,7 @@
 //! A memory file in which a restart passes on the events that no handler has seen. The next run puts them in its backlog.
 //!
 //! ```text
-//!   u32 length, u32 shape, u64 arrival as Unix time, sender, 8 zero bytes, frame without its length │ …
+//!   u32 length, u32 shape, u64 arrival as Unix time, sender, u64 user tag, frame without its length │ …
 //! ```
 //!
 //! Integers are big-endian. Typed rows are printed, because they refer to their process's texts.
@@ -17,9 +17,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use eventstream_core::frame::Shape;
-use eventstream_core::memory::{BYTES_BEFORE_COPY, Event, Frames, Peer};
+use eventstream_core::memory::{BYTES_BEFORE_COPY, CopyPrefix, Event, Frames, Peer};
 use eventstream_core::runtime::clock::{Nanos, unix_now};
 use eventstream_core::runtime::lock;
+use eventstream_core::user::UserTag;
 use eventstream_storage::format::rows::FramePrinter;
 
 const HEADER_BYTES: usize = 16;
@@ -38,8 +39,9 @@ pub struct UnhandledEvents {
 pub(crate) struct UnhandledEvent<'a> {
     pub shape: Shape,
     pub unix_ns: u64,
-    /// The frame, after the prefix of a copy.
-    pub copy: &'a [u8],
+    pub prefix: CopyPrefix,
+    /// The frame without its length.
+    pub frame: &'a [u8],
 }
 
 impl UnhandledEvents {
@@ -91,7 +93,7 @@ impl UnhandledEvents {
                 bytes.extend(event.shape().bits().to_be_bytes());
                 bytes.extend(unix_ns.saturating_sub(now.saturating_sub(frames.arrival_ns(event))).to_be_bytes());
                 bytes.extend(frames.sender(event).to_bytes());
-                bytes.extend([0; BYTES_BEFORE_COPY - Peer::BYTES]);
+                bytes.extend(frames.user(event).to_bytes());
                 bytes.extend_from_slice(frame);
             }
             count += event.count();
@@ -136,7 +138,46 @@ impl UnhandledEvents {
 fn split_first<'a>(bytes: &mut &'a [u8]) -> Option<UnhandledEvent<'a>> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let header = u128::from_be_bytes(*header);
-    let (copy, rest) = rest.split_at_checked(BYTES_BEFORE_COPY + (header >> 96) as usize)?;
+    let (sender, rest) = rest.split_first_chunk()?;
+    let (user, rest) = rest.split_first_chunk()?;
+    let (frame, rest) = rest.split_at_checked((header >> 96) as usize)?;
     *bytes = rest;
-    Some(UnhandledEvent { shape: Shape::from_bits((header >> 64) as u32), unix_ns: header as u64, copy })
+    let prefix = CopyPrefix { sender: Peer::from_bytes(sender), user: UserTag::from_bytes(*user), ..CopyPrefix::NONE };
+    Some(UnhandledEvent { shape: Shape::from_bits((header >> 64) as u32), unix_ns: header as u64, prefix, frame })
+}
+
+#[cfg(test)]
+mod tests {
+    use eventstream_core::frame::FLAG_ID;
+    use eventstream_core::memory::{FramePool, PoolSpec, Region, Releaser, Route, TaggedFrame};
+
+    use super::*;
+    use crate::SpillPool;
+
+    #[test]
+    fn a_copy_of_an_event_reaches_the_next_run_with_its_user() {
+        let spec = PoolSpec { slot_bytes: 256, reliable: false };
+        let pool = |index| FramePool::new(index, Region::map(256).unwrap(), &spec);
+        let mut source = pool(0);
+        source.keep_user_per_event();
+        let mut spill = SpillPool::new(pool(1));
+        let frames = Frames::new(&[&source, spill.pool()]);
+        let body = [&[FLAG_ID, 0, 1][..], &[7; 16], b"t"].concat();
+        let user = UserTag(0xfeed);
+        let mut slot = source.acquire().unwrap();
+        let offset = TaggedFrame { body: &body, user, ordinal: 3 }.write(source.bytes_mut(&mut slot), &mut 0);
+        let route = Route { shape: Shape::new(FLAG_ID, 1), ..Route::default() };
+        let event = source.seal(slot, 1, 0, Peer::NONE).make(offset, body.len() as u32, route);
+        let events = [spill.copy(&event, &frames).unwrap(), event];
+
+        let file = UnhandledEvents::open(eventstream_storage::Spool::create_file().unwrap()).unwrap();
+        file.start_restart(u64::MAX);
+        assert!(file.append(events.iter(), &frames, &mut FramePrinter::default(), 0));
+        let mut taken = Vec::new();
+        file.take(|event| taken.push((event.prefix, event.frame.to_vec()))).unwrap();
+        assert_eq!(taken, vec![(CopyPrefix { user, ..CopyPrefix::NONE }, body); 2]);
+        let mut releaser = Releaser::new(frames);
+        events.into_iter().for_each(|event| releaser.release(event));
+        spill.close();
+    }
 }

@@ -293,6 +293,7 @@ mod tests {
     use super::*;
     use crate::allowance::Traffic;
     use crate::allowance::tests::recipe_rule;
+    use eventstream_core::user::UserTag;
 
     const BUDGET_NS: Nanos = 1_000_000;
 
@@ -368,7 +369,7 @@ mod tests {
         let mut producer = producer.with_linger(*linger_ns).with_linger_deadline(deadline.clone());
         coalescer.schedule(&mut sampler, &rule, now, 60, true);
         assert_eq!(coalescer.deadline(), Some(12_000_000));
-        producer.append(b"\0\0\x01t", Nanos::MAX, None);
+        producer.append(b"\0\0\x01t", UserTag::NONE, Nanos::MAX, None);
         producer.publish_when_due(now);
         assert!(inlet.full.take().is_none(), "the rest of the burst must share the batch");
         coalescer.after_burst(&rule, now);
@@ -390,7 +391,7 @@ mod tests {
             let now = coalescer.deadline().unwrap();
             coalescer.schedule(&mut RealtimeSampler::default(), &rule, now, 40, true);
             coalescer.after_burst(&rule, now);
-            producer.append(b"\0\0\x01t", Nanos::MAX, None);
+            producer.append(b"\0\0\x01t", UserTag::NONE, Nanos::MAX, None);
             producer.publish_when_due(now);
             inlet.full.take().is_some()
         });

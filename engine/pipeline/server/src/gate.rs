@@ -20,6 +20,7 @@ use eventstream_config::TokenHash;
 use eventstream_core::frame::{FLAG_ACK, FrameView, LENGTH_BYTES, ParsedFrame, Priority};
 use eventstream_core::memory::off_data_path;
 use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::user::UserTag;
 use eventstream_ingest::Intake;
 use eventstream_metrics::Counter;
 use eventstream_subscribe::{Message, SubscriptionLink};
@@ -66,6 +67,8 @@ pub(super) struct Gate {
     deadline: Nanos,
     /// Whether the identity has changed since the last scan.
     is_new: bool,
+    /// The user of the frames that the last scan found. A request after them may have changed `identity`.
+    scanned_user: UserTag,
     /// The most recently published topic. Its permission check is cached in `is_topic_allowed`, because consecutive
     /// events usually share a topic.
     topic: Vec<u8>,
@@ -88,6 +91,7 @@ impl Gate {
             was_known,
             deadline,
             is_new: false,
+            scanned_user: UserTag::NONE,
             topic,
             is_topic_allowed: false,
         }
@@ -158,6 +162,13 @@ impl Gate {
             }
         }
         self.is_topic_allowed
+    }
+}
+
+impl Connection {
+    /// Returns the user of the frames that the last scan found.
+    pub(super) fn scanned_user(&self) -> UserTag {
+        self.gate.as_ref().map_or(UserTag::NONE, |gate| gate.scanned_user)
     }
 }
 
@@ -285,6 +296,7 @@ pub(super) fn scan(bytes: &[u8], connection: &mut Connection, context: Context<'
     follow(connection, context.subscriptions);
     let identity = connection.gate.as_mut().and_then(|gate| {
         gate.is_new = false;
+        gate.scanned_user = gate.identity.as_ref().map_or(UserTag::NONE, |identity| identity.tag());
         gate.identity.clone()
     });
     match identity {

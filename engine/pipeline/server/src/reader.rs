@@ -366,6 +366,7 @@ impl Reader {
     fn ensure_slot(&mut self, intake: &mut Intake, room: usize) -> bool {
         let slot_bytes = intake.pool.slot_bytes();
         self.close_slot(intake, Some(self.now));
+        self.open.iter_mut().for_each(|open| intake.pool.start_part(open));
         if self.open.as_ref().is_some_and(|open| slot_bytes - open.sealed() >= room) {
             return true;
         }

@@ -158,6 +158,9 @@ pub struct Membership {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RaftFrame {
+    /// The level to which the calling node supports user tags; see driver/user_tags.rs. It can rise during a call.
+    #[prost(uint32, tag = "3")]
+    pub user_support: u32,
     #[prost(oneof = "raft_frame::Content", tags = "1, 2")]
     pub content: ::core::option::Option<raft_frame::Content>,
 }
@@ -200,6 +203,9 @@ pub struct Batch {
     /// Not set if all events have ids.
     #[prost(message, optional, tag = "4")]
     pub numbering: ::core::option::Option<Numbering>,
+    /// The users and transports of the events, in an encoding defined by the application. Nodes of 0.6.0 ignore it.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub sources: ::prost::bytes::Bytes,
 }
 /// The numbers of a batch's events without ids, which stay the same when it is resent; see format/receipts.rs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -288,6 +294,9 @@ pub struct Hello {
     /// The scope of event ids. Between nodes that both send it, it replaces `dedup.scope` in `settings`.
     #[prost(string, tag = "9")]
     pub id_scope: ::prost::alloc::string::String,
+    /// Set by every release after 0.6.0. Once the log may have user tags, a node without it is rejected.
+    #[prost(bool, tag = "10")]
+    pub supports_users: bool,
 }
 /// Generated client implementations.
 pub mod peer_client {
@@ -430,7 +439,8 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("eventstream.cluster.Peer", "Forward"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Exchanges bootstrap state. Called by a node that has never been a member of a cluster; see bootstrap.rs.
+        /// Exchanges bootstrap state, and offers the cluster's secret. It is the only call that needs no proof of that secret.
+        /// See bootstrap.rs and transport/sharing.rs.
         pub async fn found(
             &mut self,
             request: impl tonic::IntoRequest<super::Founding>,
@@ -523,7 +533,8 @@ pub mod peer_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::ForwardFrame>>,
         ) -> std::result::Result<tonic::Response<Self::ForwardStream>, tonic::Status>;
-        /// Exchanges bootstrap state. Called by a node that has never been a member of a cluster; see bootstrap.rs.
+        /// Exchanges bootstrap state, and offers the cluster's secret. It is the only call that needs no proof of that secret.
+        /// See bootstrap.rs and transport/sharing.rs.
         async fn found(
             &self,
             request: tonic::Request<super::Founding>,

@@ -7,19 +7,31 @@ pub mod log;
 pub mod maintenance;
 pub mod safeguard;
 
+use eventstream_core::user::UserTag;
+
 pub use directory::Directory;
 pub use log::{Extent, Job, Log, LogOptions, OpenError, Retention, create, read_identity};
 
 pub type EventId = [u8; 16];
 
+/// The id of an event in the log, with the facts that decide which other events are its duplicates.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LoggedId<'a> {
+    pub id: EventId,
+    pub topic: &'a [u8],
+    pub user: UserTag,
+    /// `None` if the id comes from a checkpoint.
+    pub payload: Option<&'a [u8]>,
+}
+
 /// Access to the records in an entry, which are otherwise opaque to the node.
 pub trait Records {
     /// Stamps the records with consecutive offsets starting at `first`, and with the log time.
     fn place(&self, records: &mut [u8], first: u64, time_ns: u64);
-    /// Calls `each` with the id and topic of each event that has an id, in order.
-    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId, &[u8]));
+    /// Calls `each` for each event that has an id, in order.
+    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(LoggedId<'_>));
     /// Returns the id under which an event is claimed. It is never stored, so it may differ after a restart.
-    fn key(&self, id: &EventId, _topic: &[u8]) -> EventId {
-        *id
+    fn key(&self, logged: LoggedId<'_>) -> EventId {
+        logged.id
     }
 }

@@ -24,8 +24,8 @@ use eventstream_cluster::format::Sequence;
 use eventstream_cluster::transport::{Forwarded, ForwardedEvents};
 use eventstream_cluster::{Claim, EventId, Role};
 use eventstream_core::acks::{Ack, AckStatus, Ended, FORWARDED};
-use eventstream_core::frame::{FLAG_ACK, FLAG_ID, FrameView, LENGTH_BYTES, ParsedFrame, Parser, Shape, UNNAMED_TOPICS};
-use eventstream_core::memory::{Event, FramePool, Peer, Route, off_data_path};
+use eventstream_core::frame::{FLAG_ACK, FLAG_ID, FrameView, ParsedFrame, Parser, Shape, UNNAMED_TOPICS};
+use eventstream_core::memory::{Event, FramePool, Peer, Route, TaggedFrame, off_data_path};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::agent::{Agent, AgentKind, Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;
@@ -34,10 +34,11 @@ use eventstream_metrics::{Counter, Counters};
 
 pub use self::failed::FailedIds;
 use self::resent::ReceiptCheck;
-use super::batch::{EXPIRED, EncodedStatus, encode_status};
+use super::batch::{EXPIRED, EncodedStatus, body_of, encode_status};
 use super::id_scope::IdScope;
 use super::link::{NodeLink, PipelineState};
 use super::promise::Answers;
+use super::sources::EventSources;
 
 const LOG_TARGET: &str = "eventstream::cluster::admission";
 
@@ -74,6 +75,8 @@ struct OpenBatch {
     /// The forwarded request, or `None` once the batch has been returned to its node.
     forwarded: Option<Forwarded>,
     frames: Vec<ParsedFrame>,
+    /// The source of each event with an id. The claims and the log use the same users.
+    sources: EventSources,
     /// The deduplication key of each event.
     ids: Vec<Option<EventId>>,
     /// The numbers of the events without IDs.
@@ -131,6 +134,7 @@ pub struct Admission {
 
 impl Admission {
     pub fn new(spec: AdmissionSpec) -> Self {
+        spec.pool.keep_user_per_event();
         let places = spec.places;
         Self {
             claims: Answers::new(spec.waker.clone()),
@@ -185,8 +189,9 @@ impl Admission {
             && let Some(forwarded) = self.forwarded.as_mut().and_then(ForwardedEvents::try_recv)
         {
             let mut frames = Vec::new();
-            let fits = forwarded.events.len() <= self.spec.pool.slot_bytes();
-            if !fits || self.spec.parser.datagram(&forwarded.events, &mut frames).is_err() {
+            let is_valid = self.spec.parser.datagram(&forwarded.events, &mut frames).is_ok();
+            let sizes = frames.iter().map(|frame| TaggedFrame::slot_bytes(body_of(&forwarded.events, frame)));
+            if !is_valid || sizes.sum::<usize>() > self.spec.pool.slot_bytes() {
                 let bytes = forwarded.events.len();
                 tracing::error!(
                     target: LOG_TARGET,
@@ -197,13 +202,20 @@ impl Admission {
                 forwarded.answer(Vec::new().into());
                 continue;
             }
-            let views = frames.iter().map(|it| FrameView::new(&forwarded.events[it.offset as usize..], it.shape));
-            let ids = views.map(|view| Some(self.spec.scope.key(view.id()?, view.topic_bytes()))).collect();
+            let status = self.spec.node.get().map(|handle| handle.status());
+            let mut sources = EventSources::decode(&forwarded.sources);
+            if !status.as_ref().is_some_and(|status| status.stores_users) {
+                sources.clear_users();
+            }
+            let key_of = |(index, frame): (usize, &ParsedFrame)| {
+                let view = FrameView::new(body_of(&forwarded.events, frame), frame.shape);
+                Some(self.spec.scope.key(view.id()?, sources.get(index).user, view.topic_bytes()))
+            };
+            let ids = frames.iter().enumerate().map(key_of).collect();
             let events = frames.len();
             self.counters.add(Counter::EVENTS_FROM_NODES, events as u64);
             count += events;
             self.waiting_events += events as u64;
-            let status = self.spec.node.get().map(|handle| handle.status());
             let term = status.filter(|status| status.role == Role::Leader).map(|status| status.term);
             let have_ids = frames.iter().map(|frame| frame.shape.has(FLAG_ID));
             let without_id = have_ids.clone().filter(|has_id| !has_id).count();
@@ -215,6 +227,7 @@ impl Admission {
                 number: self.last_number,
                 forwarded: Some(forwarded),
                 frames,
+                sources,
                 ids,
                 sequence,
                 receipt_check,
@@ -355,7 +368,8 @@ impl Admission {
         let (Some(forwarded), Some(mut slot)) = (&batch.forwarded, spec.pool.acquire()) else { return false };
         spec.pipeline.set_term(batch.progress.term());
         let bytes = spec.pool.bytes_mut(&mut slot);
-        bytes[..forwarded.events.len()].copy_from_slice(&forwarded.events);
+        let mut position = 0;
+        let mut offsets = Vec::with_capacity(count);
         let ordinals = free.split_off(free.len() - count);
         let (without_ids, mut sequences) = (batch.without_ids(), spec.pipeline.sequences());
         // The lowest ordinals are used first, so the table grows only with the number of events in flight.
@@ -365,17 +379,18 @@ impl Admission {
             let numbered = batch.sequence.zip(without_ids.binary_search(event).ok());
             sequences[*ordinal as usize] = numbered.map(|(sequence, index)| sequence.event(index as u32));
             places[*ordinal as usize] = (batch.number, *event as u32);
-            let length_at = batch.frames[*event].offset as usize - LENGTH_BYTES;
-            bytes[length_at..length_at + LENGTH_BYTES].copy_from_slice(&ordinal.to_be_bytes());
+            let body = body_of(&forwarded.events, &batch.frames[*event]);
+            let tagged = TaggedFrame { body, user: batch.sources.get(*event).user, ordinal: *ordinal };
+            offsets.push(tagged.write(bytes, &mut position));
             batch.progress.set(*event, Stage::AtWorker);
         }
         let mut maker = spec.pool.seal(slot, count as u32, self.now, Peer::NONE);
-        for event in admitted {
+        for (event, offset) in admitted.iter().zip(offsets) {
             let frame = &batch.frames[*event];
             let shape = Shape::new(frame.shape.head() | FLAG_ACK, frame.shape.topic_length());
             let topic = frame.topic_hash & (UNNAMED_TOPICS - 1);
             let route = Route { shape, topic, connection: FORWARDED, arrival_delta_ns: 0 };
-            let pushed = spec.ring.push(maker.make(frame.offset, frame.length, route));
+            let pushed = spec.ring.push(maker.make(offset, frame.length, route));
             debug_assert!(pushed.is_ok(), "capacity was checked for all events");
         }
         drop(maker);

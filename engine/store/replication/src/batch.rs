@@ -2,10 +2,12 @@
 //! status per frame.
 
 use eventstream_core::acks::AckStatus;
-use eventstream_core::frame::LENGTH_BYTES;
+use eventstream_core::frame::{LENGTH_BYTES, ParsedFrame};
 
 /// Maximum size of a batch. A larger frame is sent in a batch by itself.
-pub const BATCH_BYTES: usize = 128 << 10;
+pub(crate) const BATCH_BYTES: usize = 128 << 10;
+/// Size of a slot that holds a full batch and its user tags, each of which is smaller than its frame.
+pub const BATCH_SLOT_BYTES: usize = 2 * BATCH_BYTES;
 
 /// The status of an event that waited so long that it can no longer be checked for duplicates. The forwarding node
 /// dead-letters the event.
@@ -26,6 +28,11 @@ pub(crate) fn frames_of(mut batch: &[u8]) -> impl Iterator<Item = &[u8]> {
         batch = rest;
         Some(frame)
     })
+}
+
+/// Returns one of a batch's parsed frames, without its length field.
+pub(crate) fn body_of<'a>(batch: &'a [u8], frame: &ParsedFrame) -> &'a [u8] {
+    &batch[frame.offset as usize..][..frame.length as usize]
 }
 
 pub const fn frame_bytes(body: usize) -> usize {

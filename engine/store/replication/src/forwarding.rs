@@ -18,8 +18,8 @@ use eventstream_cluster::driver::Request;
 use eventstream_cluster::transport::Arrival;
 use eventstream_core::acks::{AckRequest, AckSender, AckStatus, Ended, REPLAY};
 use eventstream_core::dead_letter::{DeadLetterSender, Sent};
-use eventstream_core::frame::{Class, FLAG_ACK, FLAG_ID, LENGTH_BYTES, ParsedFrame, Parser, Shape};
-use eventstream_core::memory::{Event, FramePool, Frames, Peer, Releaser, Route, off_data_path};
+use eventstream_core::frame::{Class, FLAG_ACK, FLAG_ID, ParsedFrame, Parser, Shape};
+use eventstream_core::memory::{Event, FramePool, Frames, Peer, Releaser, Route, TaggedFrame, off_data_path};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;
@@ -29,10 +29,11 @@ use eventstream_core::runtime::{State, StateCell};
 use eventstream_metrics::{Counter, Counters, DeadLetterReason};
 use eventstream_storage::format::rows::FramePrinter;
 
-use super::batch::{BATCH_BYTES, EXPIRED, decode_status, frame_bytes, frames_of, push_frame};
+use super::batch::{BATCH_BYTES, EXPIRED, body_of, decode_status, frame_bytes, frames_of, push_frame};
 use super::input_clock::{Date, InputClock};
 use super::link::{NodeLink, PipelineState};
 use super::promise::Answers;
+use super::sources::{EventSource, EventSources};
 
 /// Maximum number of events read from one ring per duty cycle.
 const BURST: usize = 1024;
@@ -74,6 +75,7 @@ pub struct ForwardingSpec {
 #[derive(Default)]
 struct Batch<F = Bytes> {
     frames: F,
+    sources: EventSources,
     /// The ack request of each event, if it has one.
     requests: Vec<Option<AckRequest>>,
     /// Number of events that have no id.
@@ -88,8 +90,8 @@ struct Batch<F = Bytes> {
 
 impl Batch<Vec<u8>> {
     fn close(self) -> Batch {
-        let Self { frames, requests, without_id, date, is_replay, is_expired } = self;
-        Batch { frames: frames.into(), requests, without_id, date, is_replay, is_expired }
+        let Self { frames, sources, requests, without_id, date, is_replay, is_expired } = self;
+        Batch { frames: frames.into(), sources, requests, without_id, date, is_replay, is_expired }
     }
 }
 
@@ -126,6 +128,7 @@ pub struct Forwarding {
 
 impl Forwarding {
     pub fn new(spec: ForwardingSpec) -> Self {
+        spec.pool.keep_user_per_event();
         Self {
             releaser: Releaser::new(spec.frames.clone()),
             answers: Answers::new(spec.waker.clone()),
@@ -202,6 +205,11 @@ impl Forwarding {
             self.filling.is_replay = is_replay;
             self.close_at = self.now + BATCH_SPAN_NS;
         }
+        if event.shape().has(FLAG_ID) {
+            let frames = &self.spec.frames;
+            let source = EventSource { user: frames.user(event), is_datagram: frames.is_datagram(event) };
+            self.filling.sources.push(self.filling.requests.len(), source);
+        }
         self.filling.requests.push(self.spec.acks.request(event, &self.spec.frames));
         self.filling.without_id += u32::from(!event.shape().has(FLAG_ID));
         push_frame(&mut self.filling.frames, body);
@@ -225,7 +233,8 @@ impl Forwarding {
             let at = now.checked_sub(waited).unwrap_or(now);
             let arrival = Arrival { at, log_time_ns: batch.date.log_time_ns, is_first_delivery: !batch.is_replay };
             let answer = Box::new(move |answer| promise.keep(answer));
-            if handle.forwarder().forward(batch.frames.clone(), batch.without_id, arrival, answer).is_err() {
+            let sources = batch.sources.encode();
+            if handle.forwarder().forward(batch.frames.clone(), sources, batch.without_id, arrival, answer).is_err() {
                 return self.queued.push_front(batch);
             }
             self.sent.push_back(Some(batch));
@@ -258,6 +267,7 @@ impl Forwarding {
             let status = decode_status(answer, event);
             if status == EXPIRED {
                 expired.frames.extend_from_slice(frame);
+                expired.sources.push(expired.requests.len(), batch.sources.get(event));
                 expired.requests.push(request);
             } else if let Some(request) = request {
                 let has_moved =
@@ -341,14 +351,14 @@ impl Forwarding {
         let (mut frames, requests) = (Vec::new(), &mut batch.requests[from..from + count]);
         // This cannot fail, because the frames were already parsed at ingest.
         let _ = self.spec.parser.datagram(&batch.frames, &mut frames);
-        let frames = &frames[from..from + count];
+        let frames = &mut frames[from..from + count];
         let bytes = self.spec.pool.bytes_mut(&mut slot);
-        bytes[..batch.frames.len()].copy_from_slice(&batch.frames);
-        for (frame, request) in frames.iter().zip(&*requests) {
-            // Store the ordinal in the length field, as the TCP agents do.
+        let mut position = 0;
+        for (index, (frame, request)) in (from..).zip(frames.iter_mut().zip(&*requests)) {
             let ordinal = request.as_ref().map_or(0, AckRequest::ordinal);
-            let at = frame.offset as usize - LENGTH_BYTES;
-            bytes[at..at + LENGTH_BYTES].copy_from_slice(&ordinal.to_be_bytes());
+            let user = batch.sources.get(index).user;
+            let tagged = TaggedFrame { body: body_of(&batch.frames, frame), user, ordinal };
+            frame.offset = tagged.write(bytes, &mut position);
         }
         let mut maker = self.spec.pool.seal(slot, count as u32, self.now, Peer::NONE);
         let make = |(frame, request): (&ParsedFrame, &Option<AckRequest>)| {

@@ -171,6 +171,7 @@ mod tests {
                 refusals: Vec::new(),
                 failure: None,
                 is_catching_up: false,
+                stores_users: false,
             });
             let reason = |members| {
                 health.complete(ClusterReport { members, ..ClusterReport::default() }).trouble.map(|it| it.reason)

@@ -9,9 +9,10 @@ use std::sync::Arc;
 
 use eventstream_cluster::driver::{Driver, DriverOptions, StartError};
 use eventstream_cluster::transport::ForwardedEvents;
-use eventstream_cluster::{EventId, Records};
+use eventstream_cluster::{EventId, LoggedId, Records};
 use eventstream_config::{Config, InputTopics, TopicPattern};
 use eventstream_core::dedup::Scope;
+use eventstream_core::user::UserTag;
 use eventstream_storage::EventRecords;
 
 /// Derives the deduplication keys of replicated events.
@@ -56,12 +57,12 @@ impl IdScope {
         Self { scope: config.dedup.id_scope(), inputs: inputs.collect() }
     }
 
-    pub fn key(&self, id: [u8; 16], topic: &[u8]) -> EventId {
+    pub fn key(&self, id: [u8; 16], user: UserTag, topic: &[u8]) -> EventId {
         let shared_topic = || {
             let input = self.inputs.iter().find(|(_, expansion)| expansion.has(topic));
             input.map_or(topic, |(pattern, _)| pattern.as_str().as_bytes())
         };
-        self.scope.key(id, shared_topic).0
+        self.scope.key(id, user, shared_topic).0
     }
 }
 
@@ -96,12 +97,12 @@ impl Records for ScopedRecords {
         self.records.place(records, first, time_ns);
     }
 
-    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId, &[u8])) {
+    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(LoggedId<'_>)) {
         self.records.for_each_id(records, each);
     }
 
-    fn key(&self, id: &EventId, topic: &[u8]) -> EventId {
-        self.scope.key(*id, topic)
+    fn key(&self, logged: LoggedId<'_>) -> EventId {
+        self.scope.key(logged.id, logged.user, logged.topic)
     }
 }
 
@@ -126,7 +127,9 @@ mod tests {
             ("md/AAPL", "md/AAPL/best", false),
             ("feed/", "feed/10.0.0.1", false),
         ] {
-            let is_same = |scope: &IdScope| scope.key([1; 16], one.as_bytes()) == scope.key([1; 16], other.as_bytes());
+            let is_same = |scope: &IdScope| {
+                scope.key([1; 16], UserTag::NONE, one.as_bytes()) == scope.key([1; 16], UserTag::NONE, other.as_bytes())
+            };
             assert_eq!((is_same(&global), is_same(&by_topic)), (true, is_shared), "{one}, {other}");
         }
     }

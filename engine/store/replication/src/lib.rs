@@ -31,10 +31,11 @@ mod names;
 mod operator;
 mod promise;
 mod proposer;
+mod sources;
 mod verify;
 
 pub use admission::{Admission, AdmissionSpec, FailedIds};
-pub use batch::BATCH_BYTES;
+pub use batch::BATCH_SLOT_BYTES;
 pub use certificates::{PeerCertificates, describe as describe_certificates, load_peers};
 pub use forwarding::{Forwarding, ForwardingSpec};
 pub use id_scope::{IdScope, ScopedRecords};

@@ -11,6 +11,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use eventstream_core::counters::DeadLetterReason;
 use eventstream_core::frame::Class;
 use eventstream_core::runtime::waker::Waker;
+use eventstream_core::user::UserTag;
 
 use super::format::{LetterOrigin, Reference};
 use super::letters::{FailedIn, Letter, Letters};
@@ -32,6 +33,7 @@ pub struct ConsumerLetter {
     pub origin: LetterOrigin,
     /// Whether the record has failed again after a replay.
     pub is_replayed: bool,
+    pub user: UserTag,
     /// The event's frame, including its length prefix.
     pub frame: Vec<u8>,
     /// The reason given by the member that rejected the record, if any.
@@ -69,6 +71,7 @@ pub struct ReturnedLetter {
     pub group: String,
     /// The timestamp of the original record in the event log, in nanoseconds since the UNIX epoch.
     pub arrival_ns: u64,
+    pub user: UserTag,
     /// The event's frame, including its length prefix.
     pub frame: Vec<u8>,
 }
@@ -182,10 +185,11 @@ impl ConsumerLetterReceiver {
     pub(super) fn receive(&mut self, failed: &mut Letters, time_ns: u64) -> (usize, u64) {
         let (mut count, mut refused) = (0, 0);
         while let Some(letter) = self.next.take().or_else(|| self.letters.try_recv().ok()) {
-            let ConsumerLetter { class, group, arrival_ns, origin, is_replayed, frame, rejection, consumer } = &letter;
+            let ConsumerLetter { class, group, arrival_ns, origin, is_replayed, frame, rejection, consumer, .. } =
+                &letter;
             let ticket = (*consumer, origin.offset);
             let reason = DeadLetterReason::Consumer;
-            let record = Letter { class: *class, reason, arrival_ns: *arrival_ns, frame };
+            let record = Letter { class: *class, reason, arrival_ns: *arrival_ns, user: letter.user, frame };
             let failed_in = FailedIn { group, origin: *origin };
             match failed.append(&record, (Some(failed_in), rejection.as_deref()), time_ns, None) {
                 Ok(position) => self.unsynced.push_back((position.offset, ticket)),

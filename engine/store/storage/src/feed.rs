@@ -21,12 +21,13 @@ use eventstream_core::clock::Nanos;
 use eventstream_core::frame::Class;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::waker::Waker;
+use eventstream_core::user::UserTag;
 use eventstream_record::prefetch::prefetch_start;
 
 use self::linger::Linger;
 pub use self::linger::{LONG_LINGER_NS, LingerDeadline};
 pub use self::progress::FeedProgress;
-use super::format::{self, Prefix, RecordView, event_bytes};
+use super::format::{self, Prefix, RecordView, event_bytes, unplaced_bytes};
 use super::replay::REPLAYED_MAX;
 
 /// Distance at which the free part of a batch is prefetched. It has left the cache since its last use.
@@ -161,8 +162,13 @@ pub struct LogConsumer {
     polls: Arc<AtomicBool>,
 }
 
+/// Returns the size of a frame's record if it has a user.
+const fn record_bytes_max(length: usize) -> usize {
+    event_bytes(length) + UserTag::BYTES
+}
+
 const fn batch_bytes(frame_bytes_max: usize) -> usize {
-    let frames = FRAMES_PER_BATCH_MIN * event_bytes(frame_bytes_max);
+    let frames = FRAMES_PER_BATCH_MIN * record_bytes_max(frame_bytes_max);
     if frames < BATCH_BYTES_MIN { BATCH_BYTES_MIN } else { frames }
 }
 
@@ -197,7 +203,7 @@ pub fn feed(
         empty,
         settled,
         outstanding: 0,
-        largest: event_bytes(frame_bytes_max),
+        largest: record_bytes_max(frame_bytes_max),
         waits: Arc::default(),
         progress: Arc::default(),
         waker: writer,
@@ -247,7 +253,7 @@ impl LogProducer {
         }
         let mut room = self.current.room();
         let fitting = lengths.take_while(|length| {
-            let bytes = event_bytes(*length as usize);
+            let bytes = record_bytes_max(*length as usize);
             let fits = bytes <= room;
             room = room.saturating_sub(bytes);
             fits
@@ -265,8 +271,8 @@ impl LogProducer {
     /// Appends a frame, given without its length prefix. `replayed` is the replay number of a replayed event. The
     /// caller must have checked [`fits`](Self::fits). A `received_ns` in the future stands for the time of appending.
     #[inline]
-    pub fn append(&mut self, body: &[u8], received_ns: Nanos, replayed: Option<u32>) {
-        let bytes = event_bytes(body.len());
+    pub fn append(&mut self, body: &[u8], user: UserTag, received_ns: Nanos, replayed: Option<u32>) {
+        let bytes = unplaced_bytes(body.len(), user);
         if self.current.room() < bytes
             && let Some(next) = self.spare.take()
         {
@@ -274,7 +280,7 @@ impl LogProducer {
         }
         debug_assert!(self.current.room() >= bytes, "appended more events than `fits` allowed");
         self.current.replayed.extend(replayed.map(|number| (self.current.bytes.len(), number)));
-        format::encode_unplaced(&mut self.current.bytes, self.class, body, received_ns);
+        format::encode_unplaced(&mut self.current.bytes, self.class, body, user, received_ns);
         let ahead = self.current.bytes.spare_capacity_mut().get(PREFETCH_BYTES..).unwrap_or_default();
         prefetch_start(ahead, bytes.min(PREFETCH_BYTES));
         let count = format::rows::event_count(body);
@@ -390,7 +396,7 @@ mod tests {
                 received.extend(taken(&mut inlet));
                 sender.publish();
             }
-            sender.append(&body, Nanos::MAX, None);
+            sender.append(&body, UserTag::NONE, Nanos::MAX, None);
             sent.push(body);
             if number % 7 == 0 {
                 sender.publish();
@@ -409,8 +415,8 @@ mod tests {
         let mut handed = 0;
         while sender.fits([1 << 20].into_iter()) == 1 {
             // One event beyond those counted by `fits` may also need to be appended.
-            sender.append(&body, Nanos::MAX, None);
-            sender.append(&body, Nanos::MAX, None);
+            sender.append(&body, UserTag::NONE, Nanos::MAX, None);
+            sender.append(&body, UserTag::NONE, Nanos::MAX, None);
             handed += 2;
             sender.publish();
         }
@@ -429,7 +435,7 @@ mod tests {
         let mut appended = 0;
         while appended < OUTSTANDING_MAX {
             let fitting = sender.fits(std::iter::repeat_n(4, 2 * OUTSTANDING_MAX));
-            (0..fitting).for_each(|_| sender.append(b"1234", Nanos::MAX, None));
+            (0..fitting).for_each(|_| sender.append(b"1234", UserTag::NONE, Nanos::MAX, None));
             appended += fitting;
             sender.publish();
             taken(&mut inlet);

@@ -28,6 +28,7 @@ use eventstream_core::memory::{Event, Frames, Releaser, off_data_path};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::agent::{Agent, AgentKind, Blocking, Cycle};
 use eventstream_core::runtime::{DrainStatus, State, StateCell};
+use eventstream_core::user::UserTag;
 
 use self::control::LetterCommands;
 use self::unsettled::{PendingAck, Unsettled};
@@ -202,7 +203,8 @@ impl LetterAgent {
         let number = is_replay(event.connection()).then(|| frames.ordinal(event));
         let was = number.and_then(|number| self.replayer.as_ref()?.was(number));
         let arrival_ns = was.map_or(arrival_ns, |(_, arrival_ns)| arrival_ns);
-        let letter = Letter { class: *class, reason: *reason, arrival_ns, frame: &self.frame };
+        let letter =
+            Letter { class: *class, reason: *reason, arrival_ns, user: frames.user(event), frame: &self.frame };
         let queue = if reason.is_shed() { LetterQueue::Shed } else { LetterQueue::Failed };
         let letters = if reason.is_shed() { shed } else { failed };
         let rejection = rejection.map(rejection_text).filter(|text| !text.is_empty());
@@ -215,7 +217,7 @@ impl LetterAgent {
                 let was_claimed = was.is_some_and(|(was, _)| was.queue == LetterQueue::Failed);
                 if let (LetterQueue::Shed, true, Some(claims)) = (queue, was_claimed, claims) {
                     let view = frames.view(event);
-                    release_claim(claims, view.id(), view.topic_bytes(), self.now);
+                    release_claim(claims, view.id(), letter.user, view.topic_bytes(), self.now);
                 }
             }
             // Counts as evicted. Configuration validation normally rules this out.
@@ -290,7 +292,7 @@ impl LetterAgent {
         let now = self.now;
         let release = |letter: &super::format::RecordView<'_>| {
             if let Some(claims) = claims {
-                release_claim(claims, letter.event().id(), letter.event().topic_bytes(), now);
+                release_claim(claims, letter.event().id(), letter.user, letter.event().topic_bytes(), now);
             }
         };
         // Shed events have no claims to release.
@@ -413,8 +415,8 @@ impl Agent for LetterAgent {
 
 /// Releases the deduplication claim of a dead letter that is leaving the failed queue, so that its event id can be
 /// claimed again. The dead letter is either being removed or moving to the shed queue.
-fn release_claim(claims: &DedupTable, id: Option<[u8; 16]>, topic: &[u8], now: Nanos) {
-    for key in id.into_iter().flat_map(|id| Scope::all_keys(id, topic)) {
+fn release_claim(claims: &DedupTable, id: Option<[u8; 16]>, user: UserTag, topic: &[u8], now: Nanos) {
+    for key in id.into_iter().flat_map(|id| Scope::all_keys(id, user, topic)) {
         claims.release_dead_lettered(key, now);
     }
 }

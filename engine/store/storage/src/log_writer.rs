@@ -319,7 +319,8 @@ fn append(
         Part::Replayed(record, bytes, number) => {
             let stream = streams.of_topic(topic_of(record.frame));
             let reference = replays.reference(number);
-            let record = Record { reference, ..Record::event(clock.now_ns, record.class, record.frame) };
+            let record =
+                Record { reference, user: record.user, ..Record::event(clock.now_ns, record.class, record.frame) };
             let taken = streams.logs_mut()[stream].append(&record);
             let taken = taken.map(|offset| Appended { offset, records: 1, bytes });
             Some((stream, taken.map_err(|refused| (refused, bytes))))

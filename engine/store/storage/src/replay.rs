@@ -19,10 +19,11 @@ use eventstream_core::acks::{Ack, AckStatus, AcksWanted, Ended, REPLAY, REPLAY_U
 use eventstream_core::clock::{Nanos, unix_now};
 use eventstream_core::counters::{Counter, Counters};
 use eventstream_core::frame::{FLAG_ACK, LENGTH_BYTES, ParsedFrame, Parser, Shape};
-use eventstream_core::memory::{Event, FramePool, Peer, Route, Slot};
+use eventstream_core::memory::{Event, FramePool, Peer, Route, Slot, TaggedFrame};
 use eventstream_core::queue::{mpsc, spsc};
 use eventstream_core::runtime::waker::Waker;
 use eventstream_core::runtime::{DrainStatus, State, StateCell};
+use eventstream_core::user::UserTag;
 
 pub use self::numbers::Replays;
 pub use self::order::{ReplayOrder, ReplayStatus};
@@ -81,6 +82,7 @@ struct PreparedLetter {
     parsed: ParsedFrame,
     number: u32,
     connection: u32,
+    user: UserTag,
     frame: Vec<u8>,
 }
 
@@ -124,6 +126,7 @@ impl Queues<'_> {
 
 impl Replayer {
     pub fn new(source: ReplaySource, replays: Replays, drain: DrainStatus) -> Self {
+        source.pool.keep_user_per_event();
         Self {
             source,
             replays,
@@ -310,16 +313,14 @@ impl Replayer {
         while frames.len() < BURST {
             let next = self.carry.take().or_else(|| self.next_refused()).or_else(|| self.next(queues, consumers, now));
             let Some(next) = next else { break };
-            let Some(bytes) = self.source.pool.bytes_mut(&mut slot).get_mut(at..at + next.frame.len()) else {
+            let body = &next.frame[LENGTH_BYTES..];
+            let bytes = self.source.pool.bytes_mut(&mut slot);
+            if at + TaggedFrame::slot_bytes(body) > bytes.len() {
                 self.carry = Some(next);
                 break;
-            };
-            let PreparedLetter { parsed, number, connection, frame } = next;
-            bytes.copy_from_slice(&frame);
-            // The length prefix is no longer needed after parsing, so it stores the replay number.
-            bytes[..LENGTH_BYTES].copy_from_slice(&number.to_be_bytes());
-            frames.push((ParsedFrame { offset: at as u32 + parsed.offset, ..parsed }, connection));
-            at += frame.len();
+            }
+            let offset = TaggedFrame { body, user: next.user, ordinal: next.number }.write(bytes, &mut at);
+            frames.push((ParsedFrame { offset, ..next.parsed }, next.connection));
         }
         if frames.is_empty() {
             self.source.pool.give_back(slot);
@@ -330,7 +331,14 @@ impl Replayer {
     }
 
     /// Assigns a replay number to a dead letter, if one is free.
-    fn prepare(&mut self, was: Reference, arrival_ns: u64, frame: Vec<u8>, of_group: bool) -> Option<PreparedLetter> {
+    fn prepare(
+        &mut self,
+        was: Reference,
+        arrival_ns: u64,
+        user: UserTag,
+        frame: Vec<u8>,
+        of_group: bool,
+    ) -> Option<PreparedLetter> {
         // This cannot fail, because the frame has been parsed before.
         self.source.parser.datagram(&frame, &mut self.parsed).ok()?;
         let parsed = self.parsed.first().copied()?;
@@ -341,14 +349,14 @@ impl Replayer {
             LetterQueue::Failed => REPLAY,
             LetterQueue::Shed => REPLAY_UNCLAIMED,
         };
-        Some(PreparedLetter { parsed, number, connection, frame })
+        Some(PreparedLetter { parsed, number, connection, user, frame })
     }
 
     /// Returns the next dead letter that its group has not accepted.
     fn next_refused(&mut self) -> Option<PreparedLetter> {
         self.free.last()?;
         let letter = self.to_groups.take_refused()?;
-        self.prepare(letter.receipt.letter, letter.arrival_ns, letter.frame, true)
+        self.prepare(letter.receipt.letter, letter.arrival_ns, letter.user, letter.frame, true)
     }
 
     /// Returns the next dead letter to replay as an event, if the rate limit allows one. Sends those before it to their
@@ -378,7 +386,8 @@ impl Replayer {
                 continue;
             }
             let is_whole = self.source.parser.datagram(letter.frame, &mut self.parsed).is_ok();
-            let fits = is_whole && letter.frame.len() <= self.source.pool.slot_bytes();
+            let fits =
+                is_whole && TaggedFrame::slot_bytes(&letter.frame[LENGTH_BYTES..]) <= self.source.pool.slot_bytes();
             if !fits || self.parsed.is_empty() || is_without_payload(&letter) {
                 self.status.without_payload += u64::from(is_without_payload(&letter));
                 self.status.kept += 1;
@@ -389,8 +398,9 @@ impl Replayer {
             let was = Reference { queue: *queue, epoch: letter.epoch, offset: letter.offset };
             let Some(group) = letter.consumer else {
                 let arrival_ns = letter.arrival_ns.unwrap_or(letter.time_ns);
+                let user = letter.user;
                 let frame = letter.frame.to_vec();
-                return self.prepare(was, arrival_ns, frame, false);
+                return self.prepare(was, arrival_ns, user, frame, false);
             };
             sent_count += 1;
             if let Err(error) = self.to_groups.send((was, &letter), group, queues.of(was.queue), consumers) {

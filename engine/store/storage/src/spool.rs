@@ -6,6 +6,7 @@
 //! ```
 //!
 //! Integers are big-endian. Records are encoded as in a segment, with a salt of zero. An empty file is an empty queue.
+//! The version is 2 if a record may have a user, and otherwise 1.
 //!
 //! - **Thread**: the log writer's. The control thread decides through a [`SpoolControl`] when it is read and written.
 //! - **Invariant**: a record leaves the file before it is written to disk, so a crash cannot store it twice.
@@ -25,6 +26,7 @@ use super::format::{Prefix, RecordView, encode};
 const LOG_TARGET: &str = "eventstream::storage::spool";
 
 const VERSION: u64 = 1;
+const USERS_VERSION: u64 = 2;
 const HEADER_BYTES: u64 = 32;
 /// Amount that is read or written at once.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -91,6 +93,7 @@ impl SpoolControl {
 pub struct Spool {
     file: Arc<File>,
     control: Arc<SpoolControl>,
+    version: u64,
     start: u64,
     end: u64,
     count: u64,
@@ -112,12 +115,12 @@ impl Spool {
         if file.metadata()?.len() > 0 {
             file.read_exact_at(header.as_flattened_mut(), 0)?;
         }
-        let (start, end, count) = match header.map(u64::from_be_bytes) {
-            [0, ..] => (HEADER_BYTES, HEADER_BYTES, 0),
-            [VERSION, start, end, count] if start <= end => (start, end, count),
+        let [version, start, end, count] = match header.map(u64::from_be_bytes) {
+            [0, ..] => [VERSION, HEADER_BYTES, HEADER_BYTES, 0],
+            fields @ [VERSION | USERS_VERSION, start, end, _] if start <= end => fields,
             [version, ..] => return Err(io::Error::other(format!("this release cannot read their format {version}"))),
         };
-        Ok(Self { file, control, start, end, count, inherited_count: count, chunk: Vec::new(), saved: None })
+        Ok(Self { file, control, version, start, end, count, inherited_count: count, chunk: Vec::new(), saved: None })
     }
 
     /// Returns the number of records from earlier runs that have not been taken.
@@ -206,6 +209,9 @@ impl Spool {
             bytes.clear();
             while let Some(record) = records.next_if(|_| bytes.len() < CHUNK_BYTES) {
                 encode(&mut bytes, &record.to_record(), record.offset, record.epoch, 0);
+                if !record.user.is_none() {
+                    self.version = USERS_VERSION;
+                }
                 count += 1;
             }
             let written = self.file.write_all_at(&bytes, self.end).and_then(|()| {
@@ -225,7 +231,7 @@ impl Spool {
             (self.start, self.end, self.chunk) = (HEADER_BYTES, HEADER_BYTES, Vec::new());
             return self.file.set_len(0);
         }
-        self.file.write_all_at([VERSION, self.start, self.end, self.count].map(u64::to_be_bytes).as_flattened(), 0)
+        self.file.write_all_at([self.version, self.start, self.end, self.count].map(u64::to_be_bytes).as_flattened(), 0)
     }
 }
 
@@ -236,6 +242,7 @@ fn first_record(bytes: &[u8]) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     use eventstream_core::frame::Class;
+    use eventstream_core::user::UserTag;
 
     use super::*;
     use crate::format::Record;
@@ -243,7 +250,8 @@ mod tests {
 
     fn push(spool: &mut Spool, offset: u64, size: usize) {
         let mut bytes = Vec::new();
-        encode(&mut bytes, &Record::event(1, Class::Batch, &frame("t", &vec![7; size])), offset, 1, 9);
+        let frame = frame("t", &vec![7; size]);
+        encode(&mut bytes, &Record { user: UserTag(offset), ..Record::event(1, Class::Batch, &frame) }, offset, 1, 9);
         spool.push(RecordView::parse(&bytes).into_iter());
     }
 
@@ -259,6 +267,7 @@ mod tests {
         push(&mut spool, 3, 10);
         while spool.inherited_count() > 0 {
             spool.take(|record| {
+                assert_eq!(record.user, UserTag(record.offset));
                 offsets.push(record.offset);
                 true
             });
@@ -275,7 +284,7 @@ mod tests {
         push(&mut next_run().unwrap(), 0, 100);
         file.write_all_at(b"x", 100).unwrap();
         assert_eq!(next_run().unwrap().take(|_| true), 1);
-        file.write_all_at([2, 0, 0, 0].map(u64::to_be_bytes).as_flattened(), 0).unwrap();
+        file.write_all_at([USERS_VERSION + 1, 0, 0, 0].map(u64::to_be_bytes).as_flattened(), 0).unwrap();
         assert!(next_run().is_err());
     }
 }

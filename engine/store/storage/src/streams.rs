@@ -10,7 +10,7 @@ use eventstream_core::log_options::{Fsync, LogOptions, StreamSpec, StreamSpecs};
 use super::directory::DataDirectory;
 use super::disk::Disk;
 use super::error::StorageError;
-use super::format::{Prefix, RECORD_BYTES_MIN, topic_of};
+use super::format::{Prefix, topic_of, unplaced_frame};
 use super::inventory::{Bounds, BoundsFile, listed_streams};
 use super::log::{EventLog, Recovery, Survey, Trust, View};
 use super::retention_file;
@@ -63,7 +63,7 @@ impl Streams {
         }
         let (mut end, mut first) = (0, None);
         while let Some(prefix) = Prefix::parse(&records[end..]) {
-            let topic = topic_of(&records[end + RECORD_BYTES_MIN..end + prefix.bytes]);
+            let topic = topic_of(unplaced_frame(&records[end..end + prefix.bytes]));
             let (same_topic, same_stream) = *first.get_or_insert_with(|| (topic, self.of_topic(topic)));
             if topic != same_topic && self.of_topic(topic) != same_stream {
                 break;

@@ -15,6 +15,7 @@ use foldhash::SharedSeed;
 use foldhash::fast::FoldHasher;
 
 use super::id::EventId;
+use crate::user::UserTag;
 
 static SECRET: OnceLock<Secret> = OnceLock::new();
 
@@ -76,24 +77,25 @@ impl Scope {
 
     /// Returns the table key for `id` in this scope.
     #[inline]
-    pub fn key<'t>(self, id: [u8; 16], topic: impl FnOnce() -> &'t [u8]) -> EventId {
+    pub fn key<'t>(self, id: [u8; 16], user: UserTag, topic: impl FnOnce() -> &'t [u8]) -> EventId {
         match self {
             Self::Global => EventId(id),
-            Self::Topic => in_topic(id, topic()),
+            Self::Topic => in_topic(id, user, topic()),
         }
     }
 
     /// Returns the table keys for `id` in all scopes. This is needed for stored events, which do not record whether
     /// they came from a client or an input.
-    pub fn all_keys(id: [u8; 16], topic: &[u8]) -> [EventId; 2] {
-        [EventId(id), in_topic(id, topic)]
+    pub fn all_keys(id: [u8; 16], user: UserTag, topic: &[u8]) -> [EventId; 2] {
+        [EventId(id), in_topic(id, user, topic)]
     }
 }
 
 #[inline]
-fn in_topic(id: [u8; 16], topic: &[u8]) -> EventId {
+fn in_topic(id: [u8; 16], user: UserTag, topic: &[u8]) -> EventId {
     let (producer, sequence) = EventId(id).parts();
-    EventId::from_parts(producer ^ Secret::get().hash(topic), sequence)
+    let of_user = if user.is_none() { 0 } else { Secret::get().hash(&user.to_bytes()).rotate_left(1) };
+    EventId::from_parts(producer ^ Secret::get().hash(topic) ^ of_user, sequence)
 }
 
 #[cfg(test)]

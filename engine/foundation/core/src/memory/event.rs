@@ -1,18 +1,19 @@
 //! Events are small move-only descriptors that point into a frame. [`Frames`] reads them, and [`Releaser`] releases
 //! them.
 
+mod copy_prefix;
 mod frames;
 mod release;
 
+pub use copy_prefix::{BYTES_BEFORE_COPY, CopyPrefix};
 pub use frames::SlotCounter;
 pub use frames::{EventSlot, Frames};
 pub use release::{ArrivalBatch, Releaser};
 
 use super::addresses::{BaseAddress, pool_index};
 use super::leak_checker::SlotReference;
-use super::peer::Peer;
 use super::pool::PoolShared;
-use crate::frame::{LENGTH_BYTES, Shape};
+use crate::frame::Shape;
 use crate::sync::Ordering;
 
 /// Event metadata that comes from the frame header and from the ingest agent.
@@ -184,10 +185,6 @@ impl Event {
         self.length
     }
 }
-
-/// Size of the prefix before each event in pools that store a peer address per event. The prefix contains that address,
-/// the wait in the socket, and the frame's length field.
-pub const BYTES_BEFORE_COPY: usize = Peer::BYTES + size_of::<u32>() + LENGTH_BYTES;
 
 /// Creates the events that point into one slot. It checks that each event uses one of the slot's references and lies
 /// within the slot's sealed bytes.

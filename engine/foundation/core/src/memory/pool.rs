@@ -14,15 +14,18 @@ mod hints;
 mod kernel;
 mod returns;
 mod slot_state;
+mod user_tags;
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64; // only for gauges and cleanup, which need no model checking
+use std::sync::{Arc, OnceLock};
 
 pub use self::gauges::PoolGauges;
 pub use self::hints::Prefetcher;
 use self::returns::ReturnRing;
-pub use self::slot_state::SlotLabel;
 use self::slot_state::SlotState;
+pub use self::slot_state::{FRAME_PORT_INPUT, SlotLabel};
+pub use self::user_tags::TaggedFrame;
+pub(super) use self::user_tags::UserTags;
 use super::addresses::BaseAddress;
 use super::event::{Event, EventMaker, Route};
 use super::leak_checker::LeakChecker;
@@ -45,6 +48,8 @@ pub(super) struct PoolShared {
     pub(super) reliable: bool,
     /// Whether each event is prefixed with its own peer address, instead of using the slot's.
     pub(super) peer_per_event: AtomicBool,
+    /// Unset if the events' users follow from the labels of their slots.
+    pub(super) user_tags: OnceLock<UserTags>,
     returned: ReturnRing,
     /// The tail of `returned` once every slot is back. The owner sets it when it is dropped.
     final_tail: AtomicU64,
@@ -164,6 +169,7 @@ impl FramePool {
             index,
             reliable: spec.reliable,
             peer_per_event: AtomicBool::new(false),
+            user_tags: OnceLock::new(),
             returned: ReturnRing::new(slots),
             final_tail: level(),
             #[cfg(debug_assertions)]
@@ -202,11 +208,12 @@ impl FramePool {
         self.name(&index.to_string());
     }
 
-    /// Requires every new event to be prefixed with its peer's [bytes](Peer::to_bytes). Use this when a slot holds
+    /// Requires every new event to be preceded by a [`CopyPrefix`](super::CopyPrefix). Use this when a slot holds
     /// events from multiple senders.
     pub fn keep_peer_per_event(&self) {
         // Relaxed: publishing an event to a queue orders this store before any read.
         self.shared.peer_per_event.store(true, Ordering::Relaxed);
+        self.shared.user_tags.get_or_init(|| UserTags::InCopyPrefix);
     }
 
     pub fn slots(&self) -> usize {

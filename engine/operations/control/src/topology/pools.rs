@@ -7,9 +7,10 @@ use eventstream_core::acks::Ack;
 use eventstream_core::dedup::DedupTable;
 use eventstream_core::frame::Class;
 use eventstream_core::memory::{Event, Slab};
+use eventstream_core::user::UserTag;
 use eventstream_dispatch::{MATCHED_TOPICS_BYTES, TopicTable};
 use eventstream_nic::PACKET_HEADROOM_BYTES;
-use eventstream_replication::BATCH_BYTES;
+use eventstream_replication::BATCH_SLOT_BYTES;
 use eventstream_steer::maps::JUMBO_PACKET_BYTES_MAX;
 use eventstream_storage::feed_bytes;
 use eventstream_subscribe::{Interest, live_link_bytes};
@@ -108,13 +109,13 @@ pub(super) fn pools(
         }
     }
     if config.storage.directory.is_some() {
-        let slot_bytes = large_slot_bytes(config).max(REPLAY_SLOT_BYTES_MIN);
+        let slot_bytes = tagged_slot_bytes(config).max(REPLAY_SLOT_BYTES_MIN);
         add(REPLAY.into(), (REPLAY_BYTES / slot_bytes).clamp(4, 16), slot_bytes, None);
     }
     let dispatchers = Vec::from_iter(in_path_order(runners).into_iter().filter(|agent| agent.role == Role::Dispatcher));
     if config.cluster.is_on() {
         // Each slot holds a batch.
-        let slot_bytes = large_slot_bytes(config).max(BATCH_BYTES as u64);
+        let slot_bytes = tagged_slot_bytes(config).max(BATCH_SLOT_BYTES as u64);
         add(ADMISSION.into(), CLUSTER_SLOTS, slot_bytes, None);
         add(FORWARDING.into(), CLUSTER_SLOTS, slot_bytes, None);
         add(CLUSTER_RETRY.into(), retry_slots(config), SPILL_SLOT_BYTES, None);
@@ -190,6 +191,11 @@ const REPLAY_SLOT_BYTES_MIN: u64 = 128 << 10;
 /// Returns a slot size that holds the largest allowed frame and its length field.
 fn large_slot_bytes(config: &Config) -> u64 {
     (u64::from(config.limits.frame_bytes) + 4).next_power_of_two()
+}
+
+/// Returns the size of a slot that holds the largest frame and its user tag.
+fn tagged_slot_bytes(config: &Config) -> u64 {
+    (u64::from(config.limits.frame_bytes) + 4 + UserTag::BYTES as u64).next_power_of_two()
 }
 
 /// Returns the number of slots in a retry pool, at least four. Events are packed into slots, and assumed to average 1

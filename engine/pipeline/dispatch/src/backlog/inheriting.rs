@@ -72,17 +72,20 @@ impl Router {
         backlog: &mut Backlog,
         table: &TopicTable,
         parser: &Parser,
-        &UnhandledEvent { shape, copy, .. }: &UnhandledEvent<'_>,
+        &UnhandledEvent { shape, prefix, frame, .. }: &UnhandledEvent<'_>,
         (arrival_ns, now): (Nanos, Nanos),
     ) {
         for counter in [Counter::EVENTS_INHERITED, Counter::DISPATCHER_INHERITED, Counter::DISPATCHER_TAKEN] {
             self.counters.add(counter, 1);
         }
-        let topic = copy[BYTES_BEFORE_COPY..].get(shape.topic_start()..shape.payload_start());
+        let topic = frame.get(shape.topic_start()..shape.payload_start());
         let event = topic.and_then(|topic| {
             let route = Route { shape, topic: parser.topic_hash(topic), ..Route::default() };
-            let write = |target: &mut [u8]| target.copy_from_slice(copy);
-            self.spill[Class::Batch as usize].make(copy.len(), arrival_ns, route, write)
+            let write = |target: &mut [u8]| {
+                target[..BYTES_BEFORE_COPY].copy_from_slice(&prefix.to_bytes());
+                target[BYTES_BEFORE_COPY..].copy_from_slice(frame);
+            };
+            self.spill[Class::Batch as usize].make(BYTES_BEFORE_COPY + frame.len(), arrival_ns, route, write)
         });
         let Some(event) = event else {
             self.counters.add(Counter::lost(LostReason::LogRefused), 1);

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use eventstream_core::frame::Shape;
-use eventstream_core::memory::{BYTES_BEFORE_COPY, Event, FramePool, Frames, OpenSlot, Peer, Route};
+use eventstream_core::memory::{BYTES_BEFORE_COPY, CopyPrefix, Event, FramePool, Frames, OpenSlot, Peer, Route};
 use eventstream_core::overload::Origin;
 use eventstream_core::runtime::clock::Nanos;
 
@@ -123,7 +123,8 @@ impl Queue {
     /// Returns the oldest record's header, and the event's origin.
     pub fn head(&mut self, pool: &FramePool) -> Option<(Header, Origin)> {
         let header = self.header(pool)?;
-        let peer = Peer::from_bytes(pool.spare_mut(&mut self.chunks.front_mut()?.slot)[HEADER_BYTES..].first_chunk()?);
+        let prefix = pool.spare_mut(&mut self.chunks.front_mut()?.slot)[HEADER_BYTES..].first_chunk()?;
+        let peer = CopyPrefix::from_bytes(prefix).sender;
         let origin = Origin { address: peer.address, input: header.input, priority: header.route.shape.priority() };
         Some((header, origin))
     }

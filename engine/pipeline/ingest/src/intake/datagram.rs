@@ -3,10 +3,12 @@
 use std::ops::Range;
 
 use eventstream_core::frame::ParsedFrame;
-use eventstream_core::memory::{FramePool, Peer, Route, Slot, SlotLabel};
+use eventstream_core::memory::{FRAME_PORT_INPUT, FramePool, Peer, Route, Slot, SlotLabel};
 use eventstream_core::runtime::clock::Nanos;
 
 use crate::inputs::{Destination, FRAME_PORT_INDEX, Multicast};
+
+const _: () = assert!(FRAME_PORT_INDEX + 1 == FRAME_PORT_INPUT as usize);
 
 /// A received datagram. Its source has counted it as consumed or received, and the intake counts it as parsed or
 /// malformed.

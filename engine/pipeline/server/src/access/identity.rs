@@ -5,6 +5,7 @@ use std::sync::Arc;
 use eventstream_config::{AdminAction, User};
 use eventstream_core::frame::Priority;
 use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::user::UserTag;
 use eventstream_protocol::TopicFilter;
 use eventstream_subscribe::Permissions;
 
@@ -16,6 +17,7 @@ use super::rate::Rate;
 #[derive(Debug)]
 pub struct Identity {
     name: Box<str>,
+    tag: UserTag,
     /// Whether everything is allowed. Set for in-process clients.
     is_unlimited: bool,
     has_credentials: bool,
@@ -67,6 +69,7 @@ impl Identity {
     fn without_permissions(name: &str) -> Self {
         Self {
             name: name.into(),
+            tag: tag_of(name),
             is_unlimited: false,
             has_credentials: false,
             publish: Vec::new(),
@@ -84,6 +87,11 @@ impl Identity {
 
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Returns the tag of the events that the user publishes.
+    pub(crate) const fn tag(&self) -> UserTag {
+        self.tag
     }
 
     pub const fn is_unlimited(&self) -> bool {
@@ -144,6 +152,12 @@ impl Identity {
     }
 }
 
+/// Returns the first bytes of the SHA-256 digest of a user's name.
+fn tag_of(name: &str) -> UserTag {
+    let digest = ring::digest::digest(&ring::digest::SHA256, name.as_bytes());
+    UserTag::of_digest(std::array::from_fn(|index| digest.as_ref()[index]))
+}
+
 impl Permissions for Identity {
     fn name(&self) -> &str {
         &self.name
@@ -176,5 +190,14 @@ impl Permissions for Identity {
     fn readable(&self) -> String {
         let filters: Vec<String> = self.subscribe.iter().map(|filter| format!("`{filter}`")).collect();
         if filters.is_empty() { "nothing".to_owned() } else { filters.join(", ") }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    /// Tags are stored. `printf abc | sha256sum` prints the expected one.
+    #[test]
+    fn a_tag_is_the_same_in_every_release() {
+        assert_eq!(super::tag_of("abc").0, 0xba78_16bf_8f01_cfea);
     }
 }

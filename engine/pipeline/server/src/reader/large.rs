@@ -178,6 +178,7 @@ impl Reader {
                 gate.write_priorities(self.large.bytes_mut(&mut large.slot), &self.frames);
             }
             self.large.publish(large.slot, self.now, |pool, open| {
+                pool.set_user_of_part(open, large.needed, c.scanned_user());
                 intake.stream(Some(pool), open, large.needed, &self.frames, c.number, self.now);
             });
             self.count_accepted(c, intake);

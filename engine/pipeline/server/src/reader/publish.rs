@@ -60,6 +60,7 @@ impl Reader {
         if let Some(lines) = &mut c.lines {
             lines.note_events(&mut self.frames);
         }
+        intake.pool.set_user_of_part(open, consumed, c.scanned_user());
         intake.stream(None, open, consumed, &self.frames, c.number, self.now);
         self.count_accepted(c, intake);
         let typical = (consumed / self.frames.len()) as u32;

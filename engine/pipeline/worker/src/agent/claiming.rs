@@ -17,7 +17,7 @@ fn key_of(event: &Event, frames: &Frames, scope: Scope) -> Option<EventId> {
     let view = frames.view(event);
     let id = view.id()?;
     let is_global = scope == Scope::Global || event.shape().has(FLAG_DEDUP);
-    Some(if is_global { EventId(id) } else { scope.key(id, || view.topic_bytes()) })
+    Some(if is_global { EventId(id) } else { scope.key(id, frames.user(event), || view.topic_bytes()) })
 }
 
 impl Worker {

@@ -13,6 +13,7 @@ use eventstream_core::dedup::ClaimToken;
 use eventstream_core::memory::{Event, Frames};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::user::UserTag;
 use eventstream_dispatch::trace::Probe;
 use eventstream_metrics::{Counter, LostReason};
 use eventstream_storage::format::rows::event_count;
@@ -60,8 +61,8 @@ pub(crate) struct Log {
 struct Overflow {
     frames: FrameQueue,
     count: usize,
-    /// The time and the ticket of each input among the frames.
-    inputs: VecDeque<(Nanos, Ticket)>,
+    /// The user, the time and the ticket of each input among the frames.
+    inputs: VecDeque<(UserTag, Nanos, Ticket)>,
 }
 
 impl Overflow {
@@ -141,7 +142,9 @@ impl Log {
     ) {
         if tokens.is_empty() && !outcomes.acks.are_wanted() && !self.has_overflow() {
             let before = self.progress.appended();
-            events.for_each(|event| self.producer.append(frames.bytes(event), frames.received_ns(event), None));
+            events.for_each(|event| {
+                self.producer.append(frames.bytes(event), frames.user(event), frames.received_ns(event), None);
+            });
             return self.push(Ticket::bare((self.progress.appended() - before) as u32), false);
         }
         let mut tokens = tokens.iter_mut();
@@ -152,9 +155,9 @@ impl Log {
                 Ticket { count: event_count(body) as u32, token, request: outcomes.acks.request(event, frames) };
             if self.has_overflow() {
                 self.overflow.push(INPUT, body);
-                self.overflow.inputs.push_back((frames.received_ns(event), ticket));
+                self.overflow.inputs.push_back((frames.user(event), frames.received_ns(event), ticket));
             } else {
-                self.append(body, frames.received_ns(event), ticket);
+                self.append(body, frames.user(event), frames.received_ns(event), ticket);
             }
         }
     }
@@ -167,7 +170,7 @@ impl Log {
             self.producer.await_appended();
             return self.overflow.push(origin, body);
         }
-        self.producer.append(body, Nanos::MAX, None);
+        self.producer.append(body, UserTag::NONE, Nanos::MAX, None);
         self.report_ordinal(origin);
         self.push(Ticket::bare(1), origin == FROM_TICK);
     }
@@ -179,7 +182,7 @@ impl Log {
         let mut count = 0;
         while let Some((tag, body)) = overflow.frames.take_if(|_| self.has_room()) {
             match overflow.inputs.pop_front_if(|_| tag == INPUT) {
-                Some((received_ns, ticket)) => self.append(body, received_ns, ticket),
+                Some((user, received_ns, ticket)) => self.append(body, user, received_ns, ticket),
                 None => self.append_emitted(body, tag),
             }
             count += 1;
@@ -205,12 +208,12 @@ impl Log {
     }
 
     #[inline(always)]
-    fn append(&mut self, body: &[u8], received_ns: Nanos, ticket: Ticket) {
+    fn append(&mut self, body: &[u8], user: UserTag, received_ns: Nanos, ticket: Ticket) {
         if let Some(request) = &ticket.request {
             self.report_ordinal(request.ordinal());
             self.progress.set_awaited(self.progress.appended(), true);
         }
-        self.producer.append(body, received_ns, ticket.request.as_ref().and_then(AckRequest::replayed));
+        self.producer.append(body, user, received_ns, ticket.request.as_ref().and_then(AckRequest::replayed));
         if ticket.request.is_some() {
             self.requested_ns = self.now;
             self.producer.await_appended();

@@ -20,6 +20,7 @@ mod repair;
 mod scrub;
 mod status;
 mod threads;
+mod user_tags;
 mod write_times;
 
 pub use crate::maintenance::{Maintenance, RepairTicket};
@@ -60,6 +61,7 @@ use outage::{NodeHost, Opener};
 use raft_thread::{Clock, RaftThread};
 use repair::Repairer;
 use threads::Threads;
+use user_tags::OwnUserSupport;
 
 /// Capacity of the raft thread's queue for peer messages. It exceeds the number of messages that a leader can have in
 /// flight to a follower, so messages are dropped only if the thread is stuck.
@@ -83,6 +85,7 @@ pub struct DriverOptions {
     pub settings: BTreeMap<String, String>,
     /// The scope of the keys of [`Records`], which must be identical too.
     pub id_scope: String,
+    pub user_support: OwnUserSupport,
     /// The protocol version. Always [`PROTOCOL`](crate::transport::PROTOCOL), except in tests of version mismatches.
     pub protocol: u32,
     pub applied: Applied,
@@ -282,6 +285,7 @@ fn open_and_run<R: Records + Clone>(
         address,
         settings,
         supports_receipts: true,
+        supports_users: true,
         id_scope,
     };
     let (to_inbox, inbox) = bounded(INBOX_MESSAGES);
@@ -302,6 +306,7 @@ fn open_and_run<R: Records + Clone>(
     let transport =
         TransportOptions { listener, tls, secret, hello, members, founded, entry_bytes_max, seed, notify, operate };
     let Started { transport, mut peers, forwarder, operator, forwarded } = Transport::start(transport, to_inbox)?;
+    peers.set_user_support((options.user_support)(), node.as_ref().is_ok_and(|node| node.state().stores_users()));
     peers.follow(&known, None);
     let status = Arc::new(ArcSwap::from_pointee(match &node {
         Ok(node) => Status { failure: None, is_catching_up: false, ..Status::of(node, &peers, &transport) },
@@ -326,6 +331,8 @@ fn open_and_run<R: Records + Clone>(
         hand_over_time,
         open: VecDeque::new(),
         notices: CommitNotices::default(),
+        user_support: options.user_support,
+        user_tags_term: None,
     });
     Ok(())
 }

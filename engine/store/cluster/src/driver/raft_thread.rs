@@ -17,9 +17,10 @@ use super::commit_notices::CommitNotices;
 use super::disk_thread::DiskThread;
 use super::outage::NodeHost;
 use super::status::{CATCHING_UP, Status};
+use super::user_tags::OwnUserSupport;
 use super::{Answer, Applied, Proposed, Request};
 use crate::Records;
-use crate::format::Tip;
+use crate::format::{Tip, USER_TAGS_KEY};
 use crate::node::{Node, Place, Refused, Stopped};
 
 /// Maximum number of items taken from one queue before moving to the next.
@@ -38,6 +39,9 @@ pub(crate) struct RaftThread<R> {
     /// Proposed entries that are not yet committed, in log order.
     pub open: VecDeque<(Place, Answer<Proposed>)>,
     pub notices: CommitNotices,
+    pub user_support: OwnUserSupport,
+    /// The term in which this node has proposed to store user tags.
+    pub user_tags_term: Option<u64>,
 }
 
 /// Tracks the time since startup and when the next tick is due.
@@ -154,6 +158,8 @@ impl<R: Records> RaftThread<R> {
         missing_segments.into_iter().for_each(|number| self.node.log_mut().recreate_segment(number));
         self.node.tick(self.clock.now_ns())?;
         self.collect();
+        self.agree_on_user_tags()?;
+        self.collect();
         for node in self.host.peers.take_unreachable() {
             self.node.note_unreachable(node)?;
             self.collect();
@@ -202,7 +208,9 @@ impl<R: Records> RaftThread<R> {
             Request::Kept { answer } => {
                 // Update readers first, so that the positions refer to readable events.
                 self.report_applied();
-                answer(self.node.positions().map(|(term, positions)| (term, positions.clone())));
+                let mut kept = self.node.positions().map(|(term, positions)| (term, positions.clone()));
+                kept.iter_mut().for_each(|(_, positions)| _ = positions.remove(USER_TAGS_KEY));
+                answer(kept);
             }
             Request::Archive { answer } => {
                 self.report_applied();
@@ -259,6 +267,9 @@ impl<R: Records> RaftThread<R> {
             (true, false) => tracing::info!("this node has caught up and can vote again"),
             _ => {}
         }
-        self.host.status.store(Arc::new(Status::of(&self.node, &self.host.peers, &self.host.transport)));
+        let before = self.host.status.swap(Arc::new(Status::of(&self.node, &self.host.peers, &self.host.transport)));
+        if self.node.state().stores_users() && !before.stores_users {
+            tracing::info!("all cluster nodes now keep the event ids of different users apart");
+        }
     }
 }

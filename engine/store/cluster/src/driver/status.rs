@@ -45,6 +45,8 @@ pub struct Status {
     pub failure: Option<String>,
     /// Whether the failure is that the node has lost the end of its log.
     pub is_catching_up: bool,
+    /// Whether all members can read user tags, so that the leader may store them.
+    pub stores_users: bool,
 }
 
 /// This node's view of a peer.
@@ -78,6 +80,7 @@ impl Status {
             refusals: transport.refusals(),
             failure: node.log().is_catching_up().then(|| CATCHING_UP.to_owned()),
             is_catching_up: node.log().is_catching_up(),
+            stores_users: node.state().stores_users(),
         }
     }
 
@@ -99,6 +102,7 @@ impl Status {
             refusals: Vec::new(),
             failure: Some(failure),
             is_catching_up: false,
+            stores_users: false,
         }
     }
 }

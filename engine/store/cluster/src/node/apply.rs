@@ -20,9 +20,9 @@ impl<R: Records> Node<R> {
         let Self { raft, records, ids, lead, .. } = self;
         let saved_ids = raft.mut_store().0.note_entry(entry.index, entry.data.len());
         if kind == Kind::Events && lost_checksum(entry).is_none() {
-            records.for_each_id(&entry.data, &mut |id, topic| {
-                saved_ids.push(id, topic, tip.time_ns);
-                let key = records.key(id, topic);
+            records.for_each_id(&entry.data, &mut |logged| {
+                saved_ids.push(logged, tip.time_ns);
+                let key = records.key(logged);
                 if lead.may_commit_id(&key, &tip) {
                     ids.insert(key, tip.time_ns);
                 }

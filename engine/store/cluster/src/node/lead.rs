@@ -216,7 +216,9 @@ impl<R: Records> Node<R> {
         if proposed.unwrap_or(&self.state.receipts).conflict_with(receipt) {
             return Err(Refused::Busy);
         }
-        if records.len() > self.options.entry_bytes_max {
+        // The limit is a shared setting that earlier releases compare, so it leaves out the largest event's user tag.
+        let tag_bytes = if self.state.stores_users() { size_of::<u64>() } else { 0 };
+        if records.len() > self.options.entry_bytes_max + tag_bytes {
             return Err(Refused::TooLarge);
         }
         if is_enabled(Safeguard::EntriesAreDated) {
@@ -299,7 +301,7 @@ impl<R: Records> Node<R> {
     pub(crate) fn propose_change(&mut self, change: &Change) -> Result<Place, Refused> {
         let term = self.lead.term.ok_or(Refused::NotLeading)?;
         self.check_term(term)?;
-        if self.raft.raft.has_pending_conf() || self.state.tip.index < self.lead.confirmation {
+        if self.is_changing_members() {
             return Err(Refused::ChangeUnderWay);
         }
         let voters = self.state.members.values().filter(|member| member.votes).count();
@@ -327,6 +329,11 @@ impl<R: Records> Node<R> {
         };
         let proposed = self.raft.propose_conf_change(self.stamp(Kind::Members, 0), conf_change(kind, node, home));
         self.note_proposed(proposed, 0, 0)
+    }
+
+    /// Returns whether this leader has a membership change that is not complete.
+    pub(crate) fn is_changing_members(&self) -> bool {
+        self.raft.raft.has_pending_conf() || self.state.tip.index < self.lead.confirmation
     }
 
     /// Returns whether `node` is a learner that has caught up. It may lag by at most `messages_in_flight` entries.

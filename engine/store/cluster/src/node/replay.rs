@@ -22,7 +22,7 @@ pub(super) fn replay(
         let first = state.tip.index + 1;
         for checkpoint in log.resume_checkpoints(first, commit) {
             if is_enabled(Safeguard::CheckpointsHaveIds) {
-                checkpoint.ids.iter().for_each(|(id, topic, time_ns)| ids.insert(records.key(id, topic), time_ns));
+                checkpoint.ids.iter().for_each(|(logged, time_ns)| ids.insert(records.key(logged), time_ns));
             }
             state = checkpoint.index.state;
         }
@@ -44,9 +44,9 @@ pub(super) fn replay(
             state.tip = head.tip;
             let saved_ids = log.note_entry(head.tip.index, payload.len());
             if head.events > 0 && !head.is_lost {
-                records.for_each_id(&payload, &mut |id, topic| {
-                    saved_ids.push(id, topic, head.tip.time_ns);
-                    ids.insert(records.key(id, topic), head.tip.time_ns);
+                records.for_each_id(&payload, &mut |logged| {
+                    saved_ids.push(logged, head.tip.time_ns);
+                    ids.insert(records.key(logged), head.tip.time_ns);
                 });
             }
             log.note_applied(&state);

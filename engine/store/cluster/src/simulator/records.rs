@@ -1,7 +1,7 @@
 //! The record format for simulated events.
 
 use crate::EventId;
-use crate::Records;
+use crate::{LoggedId, Records};
 
 /// Size of the record header: padding length, offset, time and id. The padding follows the header.
 const HEAD_BYTES: usize = 4 + 8 + 8 + 16;
@@ -58,7 +58,10 @@ impl Records for TestRecords {
         }
     }
 
-    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId, &[u8])) {
-        decode(records).iter().filter(|(_, _, id)| has_id(id)).for_each(|(_, _, id)| each(id, &[]));
+    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(LoggedId<'_>)) {
+        decode(records)
+            .iter()
+            .filter(|(_, _, id)| has_id(id))
+            .for_each(|(_, _, id)| each(LoggedId { id: *id, ..LoggedId::default() }));
     }
 }

@@ -1,5 +1,6 @@
 //! Helpers shared by all outgoing calls to other nodes.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -87,6 +88,9 @@ impl TransportState {
         }
         if theirs.node != node {
             return Err(format!("the address belongs to node {}", theirs.node));
+        }
+        if !theirs.supports_users && self.stores_users.load(Ordering::Relaxed) {
+            return Err(format!("node {node} runs a release that cannot read the replicated log's users: upgrade it"));
         }
         self.check_proof(node, is_proven)
     }

@@ -38,6 +38,7 @@ type Answers = Pin<Box<dyn Stream<Item = Result<ForwardAnswer, Status>> + Send>>
 
 struct PendingBatch {
     events: Bytes,
+    sources: Bytes,
     numbering: Numbering,
     arrival: Arrival,
     answer: Box<dyn FnOnce(Bytes) + Send>,
@@ -59,22 +60,24 @@ impl Forwarder {
     }
 
     /// Queues events for the leader, and calls `answer` with the leader's application-defined response. `without_id`
-    /// is the number of events that have no id.
+    /// is the number of events that have no id, and `sources` is passed on as [`Forwarded::sources`](super::Forwarded).
     ///
     /// Never blocks. Returns the events if the queue is full or they exceed the maximum message size. `answer` must not
     /// block either, and is dropped without being called if the node shuts down.
     pub fn forward(
         &self,
         events: Bytes,
+        sources: Bytes,
         without_id: u32,
         arrival: Arrival,
         answer: Box<dyn FnOnce(Bytes) + Send>,
     ) -> Result<(), Bytes> {
-        if events.len() > self.bytes_max {
+        if events.len() + sources.len() > self.bytes_max {
             return Err(events);
         }
         let batch = PendingBatch {
             events,
+            sources,
             numbering: Numbering { count: without_id, ..Numbering::default() },
             arrival,
             answer,
@@ -122,8 +125,9 @@ impl Unacknowledged {
         let numbering = (waiting.numbering.count > 0).then_some(Numbering { acknowledged, ..waiting.numbering });
         waiting.numbering.is_resent = true;
         let (events, waited) = (waiting.events.clone(), Some(waiting.arrival.to_wire(begun)));
+        let sources = waiting.sources.clone();
         self.sent += 1;
-        Some(Batch { number: self.first + self.sent as u64 - 1, events, waited, numbering })
+        Some(Batch { number: self.first + self.sent as u64 - 1, events, waited, numbering, sources })
     }
 
     /// Removes the batch with the given sequence number. Returns `None` if it was not sent or is already acknowledged.
@@ -220,7 +224,7 @@ mod tests {
         let arrival = Arrival { at: Instant::now(), log_time_ns: 0, is_first_delivery: true };
         let (events, numbering) =
             (Bytes::from_static(name.as_bytes()), Numbering { count: 10, ..Numbering::default() });
-        Some(PendingBatch { events, numbering, arrival, answer: Box::new(|_| {}) })
+        Some(PendingBatch { events, sources: Bytes::new(), numbering, arrival, answer: Box::new(|_| {}) })
     }
 
     fn send_all(unacknowledged: &mut Unacknowledged) -> Vec<(u64, Bytes)> {

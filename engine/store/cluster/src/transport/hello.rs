@@ -15,6 +15,28 @@ const SETTINGS_NAMED: usize = 5;
 /// A setting that only nodes of 0.5.0 send. It may differ between nodes, so it is ignored.
 const CAPACITY_SETTING: &str = "deduplication capacity";
 
+/// The level to which a node supports user tags in the log. It is sent with each raft message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum UserSupport {
+    /// The node is of 0.6.0, or such a process may still resume on its data directory.
+    #[default]
+    Missing = 0,
+    /// The node can read tags.
+    Readable = 1,
+    /// The node can read tags, and has users.
+    Wanted = 2,
+}
+
+impl UserSupport {
+    pub(super) const fn from_wire(level: u32) -> Self {
+        match level {
+            0 => Self::Missing,
+            1 => Self::Readable,
+            _ => Self::Wanted,
+        }
+    }
+}
+
 /// Returns the reason to reject a peer, if any. The message names both nodes, so that it can be shown on either side.
 pub(crate) fn rejection_reason(ours: &Hello, theirs: &Hello, members: &Members) -> Option<String> {
     let (us, them) = (ours.node, theirs.node);
@@ -100,6 +122,7 @@ mod tests {
             address: String::new(),
             settings: settings.into(),
             supports_receipts: true,
+            supports_users: true,
             id_scope: "topic".into(),
         }
     }

@@ -137,7 +137,8 @@ impl Caller {
         let (channel, is_proven) = self.shared.open(self.node, &self.address).await?;
         let (frames, outgoing) = mpsc::channel(FRAMES_AHEAD);
         // The channel is empty, so this cannot fail.
-        let _ = frames.try_send(RaftFrame { content: Some(Content::Hello(self.shared.hello.clone())) });
+        let _ =
+            frames.try_send(RaftFrame { content: Some(Content::Hello(self.shared.hello.clone())), user_support: 0 });
         let called = PeerClient::new(channel).raft(ReceiverStream::new(outgoing)).await;
         let mut answers = called.map_err(|status| self.explain(&status))?.into_inner();
         let theirs = answers.message().await.map_err(|status| self.explain(&status))?;
@@ -167,7 +168,8 @@ impl Caller {
                 continue;
             }
             let Ok(bytes) = message.write_to_bytes() else { continue };
-            if frames.send(RaftFrame { content: Some(Content::Message(bytes.into())) }).await.is_err() {
+            let user_support = self.shared.user_support.load(Ordering::Relaxed);
+            if frames.send(RaftFrame { content: Some(Content::Message(bytes.into())), user_support }).await.is_err() {
                 // The response stream will close too, and reports the cause.
                 std::future::pending::<()>().await;
             }

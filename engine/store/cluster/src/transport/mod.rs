@@ -32,7 +32,7 @@ pub mod wire;
 pub use arrival::Arrival;
 pub use connection::PeerTls;
 pub use forward::Forwarder;
-pub use hello::PROTOCOL;
+pub use hello::{PROTOCOL, UserSupport};
 pub(crate) use member_hosts::MemberHosts;
 pub(crate) use operate::out_of_service;
 pub use operate::{Objection, Operate, Operated, Operator};
@@ -46,7 +46,7 @@ pub type Notify = Arc<dyn Fn() + Send + Sync>;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -83,6 +83,7 @@ pub struct Incoming {
     /// The sender's handshake message.
     pub from: Arc<Hello>,
     pub message: Message,
+    pub user_support: UserSupport,
 }
 
 pub struct TransportOptions {
@@ -121,6 +122,10 @@ struct TransportState {
     count_dead_letters: std::sync::OnceLock<program_calls::CountDeadLetters>,
     inbox: Sender<Incoming>,
     inbox_full: AtomicU64,
+    /// The [`UserSupport`] that this node announces, and whether its log may have user tags. Neither publishes other
+    /// data, so all accesses are Relaxed.
+    user_support: AtomicU32,
+    stores_users: AtomicBool,
     refusals: Arc<Refusals>,
     /// The current leader, as reported by the raft thread.
     leader: watch::Sender<Option<u64>>,
@@ -207,6 +212,8 @@ impl Transport {
             count_dead_letters: Default::default(),
             inbox,
             inbox_full: AtomicU64::new(0),
+            user_support: AtomicU32::new(0),
+            stores_users: AtomicBool::new(false),
             refusals: Arc::default(),
             leader: watch::Sender::new(None),
             forwarded,

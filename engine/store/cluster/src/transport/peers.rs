@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 
 use super::link::Link;
 use super::wire::Hello;
-use super::{Incoming, TransportState};
+use super::{Incoming, TransportState, UserSupport};
 use crate::format::{Member, Members};
 
 /// Idle time after which a peer that is not a member is evicted.
@@ -22,6 +22,8 @@ struct Peer {
     directory: u64,
     /// The time of the last message from this peer.
     last_contact: Option<Instant>,
+    /// The level that the last message has announced.
+    user_support: UserSupport,
     /// Link for heartbeats, votes and responses.
     control: Link,
     /// Link for entries and snapshots, which are delivered in order.
@@ -82,14 +84,21 @@ impl Peers {
         let (control, entries) = (link(), link());
         self.peers.insert(
             node,
-            Peer { address: address.clone(), directory: *directory, last_contact: None, control, entries },
+            Peer {
+                address: address.clone(),
+                directory: *directory,
+                last_contact: None,
+                user_support: UserSupport::Missing,
+                control,
+                entries,
+            },
         );
     }
 
     /// Accepts an incoming message. Returns `None` if the sender has a member's node id but not that member's directory
     /// id.
     pub(crate) fn accept_message(&mut self, incoming: Incoming) -> Option<Message> {
-        let Incoming { from, message } = incoming;
+        let Incoming { from, message, user_support } = incoming;
         let Hello { node, directory, address, .. } = &*from;
         if self.members.get(node).is_some_and(|member| member.directory != *directory) {
             return None;
@@ -99,8 +108,21 @@ impl Peers {
             // it.
             self.add_peer(*node, &Member { votes: false, address: address.clone(), directory: *directory });
         }
-        self.peers.get_mut(node)?.last_contact = Some(Instant::now());
+        let peer = self.peers.get_mut(node)?;
+        peer.last_contact = Some(Instant::now());
+        peer.user_support = user_support;
         Some(message)
+    }
+
+    /// Sets the level that this node announces, and whether it rejects the peers that cannot read user tags.
+    pub(crate) fn set_user_support(&self, own: UserSupport, stores_users: bool) {
+        self.shared.user_support.store(own as u32, Ordering::Relaxed);
+        self.shared.stores_users.store(stores_users, Ordering::Relaxed);
+    }
+
+    /// Returns the level that another node has last announced.
+    pub(crate) fn user_support(&self, node: u64) -> UserSupport {
+        self.peers.get(&node).map_or(UserSupport::Missing, |peer| peer.user_support)
     }
 
     /// Sends a message without blocking. Raft retransmits any lost messages.

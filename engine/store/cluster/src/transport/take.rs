@@ -45,6 +45,8 @@ impl Call {
 /// are replicated. If the batch is dropped without a response, the forwarding node resends it to the current leader.
 pub struct Forwarded {
     pub events: Bytes,
+    /// The application's description of where the events come from. It is empty if the forwarding node is of 0.6.0.
+    pub sources: Bytes,
     pub arrival: Arrival,
     /// The numbers of the events without ids, unless there are none or the forwarding node does not number them.
     pub sequence: Option<Sequence>,
@@ -118,6 +120,7 @@ pub async fn take(
         });
         let forwarded = Forwarded {
             events: batch.events,
+            sources: batch.sources,
             arrival,
             sequence,
             is_resent,

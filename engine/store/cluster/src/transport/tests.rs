@@ -36,6 +36,7 @@ fn hello(node: u64, address: String) -> Hello {
         address,
         settings: BTreeMap::new(),
         supports_receipts: true,
+        supports_users: true,
         id_scope: String::new(),
     }
 }

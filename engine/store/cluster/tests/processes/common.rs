@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use eventstream_cluster::format::{HEAD_BYTES, HEADER_BYTES, Head, Kind, Tip};
-use eventstream_cluster::{EventId, Log, LogOptions, NodeOptions, Records};
+use eventstream_cluster::{EventId, Log, LogOptions, LoggedId, NodeOptions, Records};
 
 /// Size of a test record: an offset, a timestamp and an id.
 pub const RECORD_BYTES: usize = 32;
@@ -22,8 +22,10 @@ impl Records for Plain {
         }
     }
 
-    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId, &[u8])) {
-        records.as_chunks::<RECORD_BYTES>().0.iter().for_each(|record| each(record[16..].try_into().unwrap(), &[]));
+    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(LoggedId<'_>)) {
+        for record in records.as_chunks::<RECORD_BYTES>().0 {
+            each(LoggedId { id: record[16..].try_into().unwrap(), ..LoggedId::default() });
+        }
     }
 }
 

@@ -46,6 +46,7 @@ fn options(setup: &str, applied: Applied) -> DriverOptions {
         tls: None,
         settings: [("topics".into(), topics.into())].into(),
         id_scope: String::new(),
+        user_support: Box::new(Default::default),
         protocol: protocol.parse().unwrap(),
         applied,
         maintenance: Arc::default(),
@@ -130,6 +131,7 @@ fn serve(stream: &TcpStream, handle: &Handle, delivered: &AtomicU64, stop: &Sync
                 let arrival = Arrival { at: std::time::Instant::now(), log_time_ns: 0, is_first_delivery: true };
                 let taken = handle.forwarder().forward(
                     ids.collect(),
+                    Default::default(),
                     0,
                     arrival,
                     Box::new(move |value| drop(answer.send(value))),

@@ -163,6 +163,7 @@ fn start(directory: &Path) -> Result<(Driver, Receiver<(u64, u8)>), StartError> 
         tls: None,
         settings: BTreeMap::new(),
         id_scope: String::new(),
+        user_support: Box::new(Default::default),
         protocol: transport::PROTOCOL,
         applied: Box::new(move |log, tip| {
             follower.follow(log, tip, |offset, records| {

@@ -40,7 +40,7 @@ pub use fields::{Fields, put_u32, put_u64s, seal, unseal};
 pub use header::{HEADER_BYTES, SegmentHeader, SegmentName};
 pub use identity::{IDENTITY_FILE, Identity};
 pub use receipts::{Receipt, Receipts, Sequence};
-pub use state::{Index, Mark, Member, Members, POSITIONS_BYTES_MAX, State};
+pub use state::{Index, Mark, Member, Members, POSITIONS_BYTES_MAX, State, USER_TAGS_KEY};
 pub use synced::{CATCHING_UP_FILE, SYNCED_FILE, Synced};
 pub use tip::Tip;
 pub use vote::{VOTE_COPY_POSITIONS, VOTE_FILE, Vote};

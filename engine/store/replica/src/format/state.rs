@@ -49,6 +49,9 @@ pub const POSITIONS_BYTES_MAX: usize = 1 << 20;
 /// would corrupt one that has a field which they drop. They preserve and ignore an unknown name with this prefix.
 const RECEIPTS_NAME: &str = "owner receipts";
 
+/// The name of the position that records that all members can read user tags. It is never deleted.
+pub const USER_TAGS_KEY: &str = "user tags";
+
 /// The state after applying the entry at `tip`. Also used as the raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
@@ -118,6 +121,11 @@ impl State {
             Some(name) => drop(self.positions.insert(name, fields.0.to_vec())),
             None => {}
         }
+    }
+
+    /// Returns whether the log's records may have user tags.
+    pub fn stores_users(&self) -> bool {
+        self.positions.contains_key(USER_TAGS_KEY)
     }
 
     pub fn positions_bytes(&self) -> usize {

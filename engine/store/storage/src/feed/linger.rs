@@ -159,6 +159,7 @@ impl LogProducer {
 #[cfg(test)]
 mod tests {
     use eventstream_core::frame::Class;
+    use eventstream_core::user::UserTag;
 
     use super::super::feed;
     use super::super::tests::taken;
@@ -173,7 +174,7 @@ mod tests {
     fn a_subscriber_ends_the_long_linger() {
         let (followers, (producer, _inlet)) = (Arc::new(AtomicUsize::new(0)), feed(Class::Batch, 100, None, None));
         let mut producer = producer.with_linger(LINGER_NS).with_long_linger(25, followers.clone());
-        producer.append(FRAME, Nanos::MAX, None);
+        producer.append(FRAME, UserTag::NONE, Nanos::MAX, None);
         producer.publish_when_due(10);
         assert_eq!(producer.due_ns(10), Some(35));
         followers.store(1, Ordering::Relaxed);
@@ -184,7 +185,7 @@ mod tests {
     fn the_time_that_events_waited_in_the_kernel_counts_as_lingering() {
         let (deadline, (producer, mut inlet)) = (LingerDeadline::default(), feed(Class::Batch, 100, None, None));
         let mut producer = producer.with_linger(LINGER_NS).with_linger_deadline(deadline.clone());
-        producer.append(FRAME, Nanos::MAX, None);
+        producer.append(FRAME, UserTag::NONE, Nanos::MAX, None);
         // At time 10, two sources read events that are due at 12 and 14. Without a deadline, they would be due at 15.
         [12, 14].into_iter().for_each(|due| deadline.set(10, due));
         producer.publish_when_due(10);
@@ -193,7 +194,7 @@ mod tests {
         let lingered_ns = inlet.full.take().map(|batch| batch.lingered_ns);
         assert_eq!(lingered_ns, Some(LINGER_NS), "3 ns in the kernel, and 2 ns in the worker");
 
-        producer.append(FRAME, Nanos::MAX, None);
+        producer.append(FRAME, UserTag::NONE, Nanos::MAX, None);
         producer.publish_when_due(13);
         assert_eq!(producer.due_ns(13), Some(13 + LINGER_NS), "a past deadline does not apply to the next batch");
     }
@@ -209,7 +210,7 @@ mod tests {
             ("the batch is handed over, and its outcome is polled", 0, 15, 15 + OUTCOME_POLL_NS),
             ("the next event starts a new wait", 0, 17, 17 + LINGER_NS),
         ] {
-            workers[worker].append(FRAME, Nanos::MAX, None);
+            workers[worker].append(FRAME, UserTag::NONE, Nanos::MAX, None);
             workers[worker].publish_when_due(now);
             assert_eq!(workers[worker].due_ns(now), Some(due), "{case}");
         }
@@ -220,7 +221,7 @@ mod tests {
         let (producer, mut inlet) = feed(Class::Batch, 100, None, None);
         let mut producer = producer.with_linger(LINGER_NS);
         for now in [10, 14] {
-            producer.append(FRAME, Nanos::MAX, None);
+            producer.append(FRAME, UserTag::NONE, Nanos::MAX, None);
             producer.publish_when_due(now);
         }
         assert_eq!((taken(&mut inlet).len(), producer.due_ns(14)), (0, Some(15)));
@@ -228,7 +229,7 @@ mod tests {
         assert_eq!((taken(&mut inlet).len(), producer.due_ns(15)), (2, Some(15 + OUTCOME_POLL_NS)));
         assert!(inlet.polls.load(Ordering::Relaxed));
 
-        producer.append(FRAME, Nanos::MAX, None);
+        producer.append(FRAME, UserTag::NONE, Nanos::MAX, None);
         producer.await_appended();
         producer.publish_when_due(16);
         assert_eq!(taken(&mut inlet).len(), 1);

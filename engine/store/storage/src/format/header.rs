@@ -16,6 +16,8 @@ const TEXT_BLOCKS_VERSION: u32 = 3;
 const WHOLE_BLOCKS_VERSION: u32 = 4;
 /// The format in which segments with blocks are written.
 const FRAMES_VERSION: u32 = 6;
+/// The format of the segments whose records may have a user.
+const USERS_VERSION: u32 = 7;
 /// From version 4 on, this bit in the length of the stream's name marks the compressed form.
 const COMPRESSED_BIT: u8 = 0x80;
 const CHECKED_BYTES: usize = HEADER_BYTES - 4;
@@ -89,11 +91,16 @@ impl SegmentName {
 
 impl SegmentHeader {
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
-        self.encode_as(Form::Plain)
+        self.encode_as(Form::Plain, false)
     }
 
-    pub(crate) fn encode_as(&self, form: Form) -> [u8; HEADER_BYTES] {
-        let version = if form == Form::Plain { VERSION } else { FRAMES_VERSION };
+    /// Encodes the header with the oldest version that has the features. A plain segment with users counts as mixed.
+    pub(crate) fn encode_as(&self, form: Form, allows_users: bool) -> [u8; HEADER_BYTES] {
+        let version = match form {
+            _ if allows_users => USERS_VERSION,
+            Form::Plain => VERSION,
+            Form::Mixed | Form::Compressed => FRAMES_VERSION,
+        };
         let SegmentName { number, base_offset, salt } = self.name;
         let stream = &self.stream.as_bytes()[..self.stream.len().min(STREAM_NAME_BYTES_MAX)];
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
@@ -125,12 +132,17 @@ impl SegmentHeader {
         let stream_bytes = fields.u8()?;
         let form = match (version, stream_bytes & COMPRESSED_BIT) {
             (VERSION, 0) => Form::Plain,
-            (WHOLE_BLOCKS_VERSION..=FRAMES_VERSION, 0) => Form::Mixed,
-            (WHOLE_BLOCKS_VERSION..=FRAMES_VERSION, COMPRESSED_BIT) | (TEXT_BLOCKS_VERSION, 0) => Form::Compressed,
+            (WHOLE_BLOCKS_VERSION..=USERS_VERSION, 0) => Form::Mixed,
+            (WHOLE_BLOCKS_VERSION..=USERS_VERSION, COMPRESSED_BIT) | (TEXT_BLOCKS_VERSION, 0) => Form::Compressed,
             _ => return None,
         };
         let stream = str::from_utf8(fields.bytes(usize::from(stream_bytes & !COMPRESSED_BIT))?).ok()?.to_owned();
         Some((Self { name, epoch, created_ns, stream }, form))
+    }
+
+    /// Returns whether `bytes` holds the intact header of a segment whose records may have a user.
+    pub(crate) fn allows_users(bytes: &[u8]) -> bool {
+        checked_fields(bytes).is_some_and(|mut fields| fields.u32() == Some(USERS_VERSION))
     }
 
     /// Returns whether `bytes` holds an intact header of any format other than the plain one.
@@ -154,7 +166,12 @@ mod tests {
         let header = SegmentHeader { name, epoch: 3, created_ns: 5, stream: "a".repeat(STREAM_NAME_BYTES_MAX) };
         let bytes = header.encode();
         for form in [Form::Plain, Form::Mixed, Form::Compressed] {
-            assert_eq!(SegmentHeader::decode_any(&header.encode_as(form)), Some((header.clone(), form)));
+            assert_eq!(SegmentHeader::decode_any(&header.encode_as(form, false)), Some((header.clone(), form)));
+            assert!(!SegmentHeader::allows_users(&header.encode_as(form, false)));
+            let with_users = header.encode_as(form, true);
+            let form = if form == Form::Plain { Form::Mixed } else { form };
+            assert_eq!(SegmentHeader::decode_any(&with_users), Some((header.clone(), form)));
+            assert!(SegmentHeader::allows_users(&with_users));
         }
         for bit in 0..HEADER_BYTES * 8 {
             let mut wrong = bytes;

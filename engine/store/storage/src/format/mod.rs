@@ -11,7 +11,8 @@
 //!     u32 salt                                        u8  kind
 //!     u8  length of the stream's name                 u8  reason     0, or why an event was dead-lettered
 //!     79  the stream's name                           u8  flags      which optional fields are present
-//!     u32 checksum       CRC32C of the above          [u64 arrival]
+//!     u32 checksum       CRC32C of the above          [u64 tag of the user who published the event]
+//!                                                     [u64 arrival]
 //!                                                     [16 reference: u64 offset, u32 epoch, u8 queue, 3 zeros]
 //!                                                     [u64 origin: the log offset of a consumer group's dead letter]
 //!                                                     [u8 length and consumer group name, zero-padded to align]
@@ -31,6 +32,7 @@
 //! can; see `block.rs`. A closed segment may be replaced by a compressed one with the same name, which has only blocks
 //! and a table of them. The top bit of the name's length then marks it. Version 3 is the earlier compressed form.
 //! Version 6 is a compressed segment in which a block has text in frames; any other still has version 5.
+//! Version 7 is like version 6, and is the only one whose records can have a user.
 
 mod block;
 mod body;
@@ -56,4 +58,7 @@ pub(crate) use record::{RECORD_ALIGN, RECORD_BYTES_MIN, encoded_bytes};
 pub(super) use block::{BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockHeader, TRAILER_MAGIC};
 pub(super) use body::{BLOCK_RECORDS_FULL, BLOCK_RECORDS_MAX, BlockDecoder, BlockEncoder, Records, is_text};
 pub(super) use header::Form;
-pub(super) use record::{HEAD_BYTES, Place, Prefix, checksum, checksum_body, encode_unplaced, place, unplaced_time};
+pub(super) use record::{
+    HEAD_BYTES, Place, Prefix, checksum, checksum_body, encode_unplaced, has_user, place, unplaced_bytes,
+    unplaced_frame, unplaced_time,
+};

@@ -1,8 +1,12 @@
 //! Record encoding and zero-copy decoding.
 
-use eventstream_core::clock::Nanos;
+mod unplaced;
+
 use eventstream_core::frame::{Class, FrameView, LENGTH_BYTES, Shape};
 use eventstream_core::memory::crc32c_append;
+use eventstream_core::user::UserTag;
+
+pub(crate) use self::unplaced::{encode_unplaced, has_user, unplaced_bytes, unplaced_frame, unplaced_time};
 
 /// Size of the record prefix: the length and the checksum.
 pub const PREFIX_BYTES: usize = 8;
@@ -24,8 +28,10 @@ pub const REJECTION_BYTES_MAX: usize = 199;
 const _: () = assert!(8 + 8 + 4 + 1 + 1 + 1 + 1 == HEAD_BYTES);
 const _: () = assert!(8 + 4 + 1 + 3 == REFERENCE_BYTES);
 // These parts need no padding, so a record without a frame is already aligned.
-const _: () =
-    assert!((PREFIX_BYTES | HEAD_BYTES | ARRIVAL_BYTES | REFERENCE_BYTES | ORIGIN_BYTES).is_multiple_of(RECORD_ALIGN));
+const _: () = assert!(
+    (PREFIX_BYTES | HEAD_BYTES | ARRIVAL_BYTES | REFERENCE_BYTES | ORIGIN_BYTES | UserTag::BYTES)
+        .is_multiple_of(RECORD_ALIGN)
+);
 
 /// Minimum record size: a record without a frame or optional fields.
 pub(crate) const RECORD_BYTES_MIN: usize = PREFIX_BYTES + HEAD_BYTES;
@@ -34,6 +40,7 @@ pub const RECORD_BYTES_MAX: usize = (RECORD_BYTES_MIN
     + ARRIVAL_BYTES
     + REFERENCE_BYTES
     + ORIGIN_BYTES
+    + UserTag::BYTES
     + text_bytes(CONSUMER_BYTES_MAX)
     + text_bytes(REJECTION_BYTES_MAX)
     + LENGTH_BYTES
@@ -47,7 +54,9 @@ const FLAG_REJECTION: u8 = 8;
 const FLAG_ORIGIN: u8 = 16;
 /// Set together with [`FLAG_ORIGIN`], for a group.
 const FLAG_GROUP: u8 = 32;
-const FLAGS_KNOWN: u8 = FLAG_ARRIVAL | FLAG_REFERENCE | FLAG_CONSUMER | FLAG_REJECTION | FLAG_ORIGIN | FLAG_GROUP;
+const FLAG_USER: u8 = 64;
+const FLAGS_KNOWN: u8 =
+    FLAG_USER | FLAG_ARRIVAL | FLAG_REFERENCE | FLAG_CONSUMER | FLAG_REJECTION | FLAG_ORIGIN | FLAG_GROUP;
 
 /// Returns the encoded size of a string: a length byte, the text, and padding to the record alignment.
 const fn text_bytes(length: usize) -> usize {
@@ -140,6 +149,8 @@ pub struct Record<'a> {
     pub consumer: Option<&'a str>,
     /// The message with which this dead letter was rejected.
     pub rejection: Option<&'a str>,
+    /// The user who published the event.
+    pub user: UserTag,
     /// The frame, including its length prefix. Empty in a removal record.
     pub frame: &'a [u8],
 }
@@ -157,6 +168,7 @@ impl<'a> Record<'a> {
             origin: None,
             consumer: None,
             rejection: None,
+            user: UserTag::NONE,
             frame,
         }
     }
@@ -169,11 +181,17 @@ pub(crate) const fn encoded_bytes(record: &Record<'_>) -> usize {
     let origin = if record.origin.is_some() { ORIGIN_BYTES } else { 0 };
     let consumer = if let Some(name) = record.consumer { text_bytes(name.len()) } else { 0 };
     let rejection = if let Some(text) = record.rejection { text_bytes(text.len()) } else { 0 };
-    (RECORD_BYTES_MIN + arrival + reference + origin + consumer + rejection + record.frame.len())
+    let user = user_bytes(record.user);
+    (RECORD_BYTES_MIN + user + arrival + reference + origin + consumer + rejection + record.frame.len())
         .next_multiple_of(RECORD_ALIGN)
 }
 
-/// Returns the encoded size of an event record without a reference. `length` is the frame size excluding its length
+#[inline(always)]
+const fn user_bytes(user: UserTag) -> usize {
+    if user.is_none() { 0 } else { UserTag::BYTES }
+}
+
+/// Returns the encoded size of an event record without optional fields. `length` is the frame size excluding its length
 /// prefix.
 pub const fn event_bytes(length: usize) -> usize {
     (RECORD_BYTES_MIN + LENGTH_BYTES + length).next_multiple_of(RECORD_ALIGN)
@@ -197,8 +215,10 @@ pub fn encode(out: &mut Vec<u8>, record: &Record<'_>, offset: u64, epoch: u32, s
     let consumer_flag = record.consumer.map_or(0, |_| FLAG_CONSUMER);
     let rejection_flag = record.rejection.map_or(0, |_| FLAG_REJECTION);
     let origin_flag = record.origin.map_or(0, |origin| FLAG_ORIGIN | if origin.is_of_group { FLAG_GROUP } else { 0 });
-    let flags = arrival_flag | reference_flag | origin_flag | consumer_flag | rejection_flag;
+    let user_flag = if record.user.is_none() { 0 } else { FLAG_USER };
+    let flags = user_flag | arrival_flag | reference_flag | origin_flag | consumer_flag | rejection_flag;
     out.extend_from_slice(&unplaced_head(bytes, [record.class as u8, record.kind as u8, record.reason, flags]));
+    out.extend_from_slice(&record.user.to_bytes()[..user_bytes(record.user)]);
     if let Some(arrival) = record.arrival_ns {
         out.extend_from_slice(&arrival.to_be_bytes());
     }
@@ -220,30 +240,6 @@ pub fn encode(out: &mut Vec<u8>, record: &Record<'_>, offset: u64, epoch: u32, s
     out.resize(start + bytes, 0);
     checksum_body(&mut out[start..]);
     place(&mut out[start..], &Place { offset, epoch, time_ns: record.time_ns, salt });
-}
-
-/// Appends an event record of [`event_bytes`] bytes without its position or checksum. Call [`checksum_body`] and then
-/// [`place`] to complete it. Until then, its time is `received_ns`, by the engine's clock.
-#[inline]
-pub(crate) fn encode_unplaced(out: &mut Vec<u8>, class: Class, body: &[u8], received_ns: Nanos) {
-    let (start, bytes) = (out.len(), event_bytes(body.len()));
-    let mut head = [0; RECORD_BYTES_MIN + LENGTH_BYTES];
-    head[..RECORD_BYTES_MIN].copy_from_slice(&unplaced_head(bytes, [class as u8, Kind::Event as u8, 0, 0]));
-    head[TIME_AT..TIME_AT + 8].copy_from_slice(&received_ns.to_be_bytes());
-    head[RECORD_BYTES_MIN..].copy_from_slice(&(body.len() as u32).to_be_bytes());
-    out.extend_from_slice(&head);
-    out.extend_from_slice(body);
-    // A whole word of padding avoids a loop whose length the CPU cannot predict.
-    if out.capacity() - out.len() >= RECORD_ALIGN {
-        out.extend_from_slice(&[0; RECORD_ALIGN]);
-    }
-    out.resize(start + bytes, 0);
-}
-
-/// Returns the time that [`encode_unplaced`] has given to a record.
-#[inline]
-pub(crate) fn unplaced_time(record: &[u8]) -> Nanos {
-    record[TIME_AT..].first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
 /// Returns the prefix and head, with zeros for the fields that are not known yet.
@@ -322,6 +318,8 @@ pub struct RecordView<'a> {
     pub consumer: Option<&'a str>,
     /// The message with which this dead letter was rejected.
     pub rejection: Option<&'a str>,
+    /// The user who published the event.
+    pub user: UserTag,
     /// The frame, including its length prefix. Empty in a removal record.
     pub frame: &'a [u8],
 }
@@ -350,6 +348,12 @@ impl<'a> RecordView<'a> {
         let ([class, kind, reason, flags], mut rest) = rest.split_first_chunk()?;
         if flags & !FLAGS_KNOWN != 0 {
             return None;
+        }
+        let mut user = UserTag::NONE;
+        if flags & FLAG_USER != 0 {
+            let (tag, after) = rest.split_first_chunk()?;
+            user = UserTag::from_bytes(*tag);
+            rest = after;
         }
         let mut arrival_ns = None;
         if flags & FLAG_ARRIVAL != 0 {
@@ -389,13 +393,21 @@ impl<'a> RecordView<'a> {
             origin,
             consumer,
             rejection,
+            user,
             frame: unpadded(rest)?,
         })
     }
 
     pub const fn to_record(self) -> Record<'a> {
-        let Self { time_ns, class, kind, reason, arrival_ns, reference, origin, consumer, rejection, frame, .. } = self;
-        Record { time_ns, class, kind, reason, arrival_ns, reference, origin, consumer, rejection, frame }
+        let Self { time_ns, class, kind, reason, arrival_ns, reference, origin, consumer, rejection, .. } = self;
+        let Self { user, frame, .. } = self;
+        Record { time_ns, class, kind, reason, arrival_ns, reference, origin, consumer, rejection, user, frame }
+    }
+
+    /// Returns the user who published the event.
+    #[inline]
+    pub const fn user(&self) -> UserTag {
+        self.user
     }
 
     /// Returns the record's event. All its parts are empty if the record has no frame.

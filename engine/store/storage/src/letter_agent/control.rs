@@ -147,7 +147,7 @@ impl LetterControl {
     pub fn purge(&self, wanted: Option<LetterQueue>, filter: &LetterFilter) -> Result<u64, String> {
         let mut found: Vec<Purge> = Vec::new();
         self.visit(wanted, filter, |queue, letter| {
-            let keys = letter.event().id().map(|id| Scope::all_keys(id, letter.event().topic_bytes()));
+            let keys = letter.event().id().map(|id| Scope::all_keys(id, letter.user, letter.event().topic_bytes()));
             let one = (Position { epoch: letter.epoch, offset: letter.offset }, keys);
             match found.last_mut() {
                 Some(purge) if purge.queue == queue && purge.letters.len() < PURGED_AT_ONCE => purge.letters.push(one),

@@ -24,6 +24,7 @@ use eventstream_core::clock::Nanos;
 use eventstream_core::counters::{DeadLetterReason, NO_QUORUM};
 use eventstream_core::frame::Class;
 use eventstream_core::letter_options::LetterOptions;
+use eventstream_core::user::UserTag;
 
 use super::disk::Disk;
 use super::error::StorageError;
@@ -50,6 +51,7 @@ pub struct Letter<'a> {
     pub reason: DeadLetterReason,
     /// The time at which the event first arrived, in nanoseconds since the UNIX epoch.
     pub arrival_ns: u64,
+    pub user: UserTag,
     /// The event's frame, including its length prefix.
     pub frame: &'a [u8],
 }
@@ -228,6 +230,7 @@ impl Letters {
             origin: failed_in.map(|it| it.origin),
             consumer: failed_in.map(|it| it.group),
             rejection,
+            user: letter.user,
             frame: letter.frame,
         };
         let replaced = was.filter(|was| was.queue == self.queue && self.holds(was.position()));

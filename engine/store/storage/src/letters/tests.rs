@@ -1,5 +1,6 @@
 //! Tests the guarantees of an on-disk dead letter queue.
 
+use eventstream_core::user::UserTag;
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
@@ -44,7 +45,7 @@ impl Fixture {
 
 fn put(letters: &mut Letters, number: u64, reason: DeadLetterReason, bytes: usize) -> Position {
     let frame = frame("t", &vec![1; bytes]);
-    let letter = Letter { class: Class::Batch, reason, arrival_ns: 7, frame: &frame };
+    let letter = Letter { class: Class::Batch, reason, arrival_ns: 7, user: UserTag::NONE, frame: &frame };
     let position = letters.append(&letter, (None, None), number, None).unwrap();
     letters.write(number).unwrap();
     letters.sync(number).unwrap();
@@ -136,7 +137,13 @@ fn empty_segments_are_deleted_without_eviction() {
 fn fill_and_crash(fixture: &Fixture) -> Vec<u64> {
     let mut letters = fixture.open(1 << 20);
     let frame = frame("t", &[1; 1000]);
-    let letter = Letter { class: Class::Batch, reason: DeadLetterReason::Rejected, arrival_ns: 7, frame: &frame };
+    let letter = Letter {
+        class: Class::Batch,
+        reason: DeadLetterReason::Rejected,
+        arrival_ns: 7,
+        user: UserTag::NONE,
+        frame: &frame,
+    };
     let mut positions: Vec<Position> = Vec::new();
     for number in 0..400 {
         let was = match number {
@@ -259,7 +266,12 @@ fn filters_match_reason_topic_and_time() {
         let reason = if number == 3 { DeadLetterReason::HandlerPanic } else { DeadLetterReason::Rejected };
         let frame = frame(topic, b"");
         letters
-            .append(&Letter { class: Class::Batch, reason, arrival_ns: 0, frame: &frame }, (None, None), number, None)
+            .append(
+                &Letter { class: Class::Batch, reason, arrival_ns: 0, user: UserTag::NONE, frame: &frame },
+                (None, None),
+                number,
+                None,
+            )
             .unwrap();
     }
     letters.write(0).unwrap();

@@ -3,8 +3,8 @@
 use eventstream_record::prefetch::prefetch_start;
 
 use super::super::format::{
-    Contents, HEADER_BYTES, Place, Prefix, RECORD_BYTES_MAX, RECORD_BYTES_MIN, Record, encode, encoded_bytes, place,
-    unplaced_time,
+    Contents, HEADER_BYTES, Place, Prefix, RECORD_BYTES_MAX, Record, encode, encoded_bytes, has_user, place,
+    unplaced_frame, unplaced_time,
 };
 use super::event_log::EventLog;
 use super::index::RecordRange;
@@ -51,6 +51,7 @@ impl EventLog {
         let appended = self.pending.append(bytes, |out| encode(out, record, offset, epoch, salt), |_| range.take());
         appended.ok_or(Refused::Full)?;
         self.contents.add(record.frame, record.reference.is_some());
+        self.has_users |= !record.user.is_none();
         self.next_offset += 1;
         self.counts.records_appended += 1;
         Ok(offset)
@@ -106,8 +107,8 @@ impl EventLog {
 
     fn placer<'a>(&'a mut self, clock: &'a AppendClock) -> (&'a mut Pending, Placer<'a>) {
         let (largest, to) = (self.largest(), Place { offset: 0, epoch: self.view.epoch, time_ns: 0, salt: self.salt });
-        let Self { pending, next_offset, contents, rows_end, .. } = self;
-        (pending, Placer { to, clock, largest, earliest_ns: clock.now_ns, next_offset, contents, rows_end })
+        let Self { pending, next_offset, contents, has_users, rows_end, .. } = self;
+        (pending, Placer { to, clock, largest, earliest_ns: clock.now_ns, next_offset, contents, has_users, rows_end })
     }
 }
 
@@ -120,6 +121,7 @@ struct Placer<'a> {
     earliest_ns: u64,
     next_offset: &'a mut u64,
     contents: &'a mut Contents,
+    has_users: &'a mut bool,
     rows_end: &'a mut u64,
 }
 
@@ -138,7 +140,8 @@ impl Placer<'_> {
                 break;
             }
             place(record, &Place { offset: *self.next_offset + u64::from(range.records), time_ns, ..self.to });
-            self.contents.add(&record[RECORD_BYTES_MIN..], false);
+            self.contents.add(unplaced_frame(record), false);
+            *self.has_users |= has_user(record);
             range = RecordRange { bytes: range.bytes + prefix.bytes, records: range.records + 1, time_ns };
             if has_row(record) {
                 range.records += record_count(record) as u32 - 1;

@@ -12,7 +12,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 
 use super::super::disk::DiskFile;
 use super::super::error::StorageError;
-use super::super::format::{BLOCK_MAGIC, BlockHeader, Form, HEADER_BYTES, TRAILER_MAGIC};
+use super::super::format::{BLOCK_MAGIC, BlockHeader, Form, HEADER_BYTES, SegmentHeader, TRAILER_MAGIC};
 use super::files::REPLACEMENT;
 use super::index::Index;
 use super::merge::{MergeJob, Merger, invalid};
@@ -115,7 +115,9 @@ fn write_compressed(
     let (header, salt, limit_offset) = (&segment.header, segment.header.name.salt, segment.next_offset());
     let (epoch, end) = (Some(header.epoch), segment.end());
     let mut scan = Scan { file: source, salt, epoch, end, limit_offset, has_blocks: true };
-    out.write(&header.encode_as(Form::Compressed))?;
+    let mut source_header = [0; HEADER_BYTES];
+    source.pread(&mut source_header, 0)?;
+    out.write(&header.encode_as(Form::Compressed, SegmentHeader::allows_users(&source_header)))?;
     // After a failure, they may hold part of a block, so only a success returns them.
     let CompressionBuffers { merger, mut job } = std::mem::take(buffers);
     let mut blocks = BlockWriter { segment, out, pool: Pool::new(merger), table: Vec::new(), summary: None };

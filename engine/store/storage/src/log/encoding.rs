@@ -59,8 +59,8 @@ impl Encoding {
     }
 
     /// Encodes the header of a new segment, which is plain until the log has needed a block.
-    pub fn encode_header(&self, header: &SegmentHeader) -> [u8; HEADER_BYTES] {
-        header.encode_as(if self.has_started() { Form::Mixed } else { Form::Plain })
+    pub fn encode_header(&self, header: &SegmentHeader, allows_users: bool) -> [u8; HEADER_BYTES] {
+        header.encode_as(if self.has_started() { Form::Mixed } else { Form::Plain }, allows_users)
     }
 
     fn has_credit(&mut self) -> bool {

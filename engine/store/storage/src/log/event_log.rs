@@ -64,6 +64,8 @@ pub struct EventLog {
     pub(super) pending: Pending,
     /// Optional fields of the records that are in the active segment or not yet written.
     pub(super) contents: Contents,
+    /// Whether this run has appended a record with a user. Until then, earlier releases can read its segments.
+    pub(super) has_users: bool,
     pub(super) active: Option<Active>,
     pub(super) salt: u32,
     next_number: u64,
@@ -104,6 +106,8 @@ pub(super) struct Active {
     pub(super) confirmed: Confirmed,
     /// The times of the first and the latest write.
     pub(super) write_times: Option<(Nanos, Nanos)>,
+    /// Whether the segment's format can have records with a user.
+    allows_users: bool,
 }
 
 impl Active {
@@ -157,6 +161,7 @@ impl EventLog {
             counts: LogCounts::default(),
             pending: Pending::new(options.buffer_bytes),
             contents: Contents::default(),
+            has_users: false,
             options,
             active: None,
             salt: random_salt(),
@@ -262,6 +267,9 @@ impl EventLog {
         if self.pending_epoch.is_some() {
             self.begin_epoch()?;
         }
+        if self.has_users && self.active.as_ref().is_some_and(|active| !active.allows_users) {
+            self.roll()?;
+        }
         self.write_blocks(now)?;
         while self.pending.has_unwritten() {
             if self.active.is_none() {
@@ -325,7 +333,8 @@ impl EventLog {
         let stream = self.options.stream.clone();
         let header = SegmentHeader { name, epoch: self.view.epoch, created_ns, stream };
         self.restore_directory()?;
-        let file = Arc::from(self.files.begin(&name, &self.encoding.encode_header(&header))?);
+        let allows_users = self.has_users;
+        let file = Arc::from(self.files.begin(&name, &self.encoding.encode_header(&header, allows_users))?);
         let created = CreatedFile::at(self.files.path(&name))?;
         self.bounds.update(|bounds| (bounds.number, bounds.epoch) = (name.number, header.epoch));
         let index = Index::new(header, self.options.segment_bytes);
@@ -334,7 +343,8 @@ impl EventLog {
         segments.push(segment.clone());
         self.view.replace_segments(segments);
         let (confirmed, plain_bytes) = (Confirmed::of(&index), HEADER_BYTES as u64);
-        self.active = Some(Active { file, created, segment, index, plain_bytes, confirmed, write_times: None });
+        self.active =
+            Some(Active { file, created, segment, index, plain_bytes, confirmed, write_times: None, allows_users });
         self.counts.segments_begun += 1;
         Ok(())
     }

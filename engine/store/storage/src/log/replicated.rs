@@ -14,7 +14,7 @@ use eventstream_replica::Directory;
 use eventstream_replica::format::{FIRST_EPOCH, HEAD_BYTES, Head, Kind, Mark, Tip, epoch_of};
 use eventstream_replica::log::Archive;
 use eventstream_replica::maintenance::Maintenance;
-use eventstream_replica::{EventId, Extent, Log, Records};
+use eventstream_replica::{Extent, Log, LoggedId, Records};
 
 use super::super::disk::{Disk, DiskFile};
 use super::super::error::StorageError;
@@ -74,11 +74,11 @@ impl Records for EventRecords {
         });
     }
 
-    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId, &[u8])) {
+    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(LoggedId<'_>)) {
         for record in encoded_records(records).filter_map(RecordView::parse) {
             let event = record.event();
             if let Some(id) = event.id() {
-                each(&id, event.topic_bytes());
+                each(LoggedId { id, topic: event.topic_bytes(), user: record.user, payload: Some(event.payload()) });
             }
         }
     }
@@ -252,6 +252,7 @@ mod tests {
     use super::*;
     use eventstream_cluster::{LogOptions, Node, NodeOptions, create};
     use eventstream_core::frame::{Class, LENGTH_BYTES};
+    use eventstream_core::user::UserTag;
     use eventstream_replica::format::{Identity, Member, State};
     use tempfile::TempDir;
 
@@ -321,6 +322,7 @@ mod tests {
                     &mut records,
                     Class::Transactional,
                     &frame("a", &offset.to_be_bytes())[LENGTH_BYTES..],
+                    UserTag::NONE,
                     0,
                 );
                 checksum_body(&mut records[start..]);

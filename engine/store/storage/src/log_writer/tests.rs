@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use eventstream_core::frame::{Class, LENGTH_BYTES};
 use eventstream_core::runtime::waker::Waker;
+use eventstream_core::user::UserTag;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tempfile::TempDir;
 
@@ -65,7 +66,7 @@ impl Fixture {
         for number in self.appended..self.appended + count {
             let frame = frame("t", &payload(number));
             assert_eq!(self.producer.fits([frame.len() as u32].into_iter()), 1);
-            self.producer.append(&frame[LENGTH_BYTES..], Nanos::MAX, None);
+            self.producer.append(&frame[LENGTH_BYTES..], UserTag::NONE, Nanos::MAX, None);
         }
         self.appended += count;
         self.producer.publish_when_due(self.now);

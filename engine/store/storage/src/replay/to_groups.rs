@@ -72,6 +72,7 @@ impl ToGroups {
             class: letter.class,
             group: group.to_owned(),
             arrival_ns: letter.arrival_ns.unwrap_or(letter.time_ns),
+            user: letter.user,
             frame: letter.frame.to_vec(),
         };
         self.waiting_bytes += returned.receipt.bytes;

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::{CHUNK_BYTES, LOG_TARGET, Spool, VERSION, first_record};
+use super::{CHUNK_BYTES, LOG_TARGET, Spool, USERS_VERSION, VERSION, first_record};
 use crate::directory::DataDirectory;
 use crate::disk::{Disk, DiskFile};
 use crate::format::{LetterQueue, Prefix};
@@ -86,7 +86,10 @@ impl Spool {
         }
         let (bytes, count) = match header.map(u64::from_be_bytes) {
             [0, ..] => return Ok(()),
-            [VERSION, bytes, count] => (bytes.min(file.metadata()?.len().saturating_sub(HEADER_BYTES)), count),
+            [version @ (VERSION | USERS_VERSION), bytes, count] => {
+                self.version = self.version.max(version);
+                (bytes.min(file.metadata()?.len().saturating_sub(HEADER_BYTES)), count)
+            }
             [version, ..] => return Err(io::Error::other(format!("this release cannot read the format {version}"))),
         };
         let mut chunk = Vec::new();
@@ -161,7 +164,7 @@ impl Spool {
         }
         // The file keeps its unused space, in case the disk is still full at the next stop.
         file.fdatasync()?;
-        file.pwrite_all([VERSION, bytes, count].map(u64::to_be_bytes).as_flattened(), 0)?;
+        file.pwrite_all([self.version, bytes, count].map(u64::to_be_bytes).as_flattened(), 0)?;
         file.fdatasync()?;
         sync_name()?;
         self.start += bytes;

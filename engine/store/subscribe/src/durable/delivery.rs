@@ -234,6 +234,7 @@ impl Consumer {
                         arrival_ns: record.arrival_ns.unwrap_or(record.time_ns),
                         origin: LetterOrigin { offset, is_of_group: self.kind == NameKind::Group },
                         is_replayed: self.pending.is_replayed(offset),
+                        user: record.user,
                         frame: record.frame.to_vec(),
                         rejection: self.rejections.get(&offset).filter(|reason| !reason.is_empty()).cloned(),
                         consumer: id,

@@ -3,14 +3,15 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::{ArrivalBatch, BANK_SHIFT, BYTES_BEFORE_COPY, Event, SHAPE_SHIFT};
+use super::{ArrivalBatch, BANK_SHIFT, BYTES_BEFORE_COPY, CopyPrefix, Event, SHAPE_SHIFT};
 use crate::clock::Nanos;
-use crate::frame::{FrameView, LENGTH_BYTES, PRIORITY_MASK, Shape};
+use crate::frame::{FLAG_ID, FrameView, LENGTH_BYTES, PRIORITY_MASK, Shape};
 use crate::memory::addresses::{BANK_COUNT, BaseAddress, pool_index};
 use crate::memory::peer::Peer;
-use crate::memory::pool::{FramePool, PoolShared};
+use crate::memory::pool::{FRAME_PORT_INPUT, FramePool, PoolShared, UserTags};
 use crate::memory::region::RegionStart;
 use crate::sync::Ordering;
+use crate::user::UserTag;
 
 /// A handle to all of the engine's frame pools, used to read and release events. Cheap to clone.
 ///
@@ -26,6 +27,8 @@ struct Pools {
     bases: [BaseAddress; BANK_COUNT],
     by_bank: [Option<Arc<PoolShared>>; BANK_COUNT],
     shared: Box<[Arc<PoolShared>]>,
+    /// The tag of the frames that arrive as datagrams.
+    udp_user: UserTag,
 }
 
 impl Frames {
@@ -35,6 +38,15 @@ impl Frames {
     ///
     /// Panics if a pool's index differs from its position in `pools`. The topology assigns the indices.
     pub fn new(pools: &[&FramePool]) -> Self {
+        Self::with_udp_user(pools, UserTag::NONE)
+    }
+
+    /// Like [`new`](Self::new), for an engine with users. Frames that arrive as datagrams have [`UserTag::UDP`].
+    pub fn with_users(pools: &[&FramePool]) -> Self {
+        Self::with_udp_user(pools, UserTag::UDP)
+    }
+
+    fn with_udp_user(pools: &[&FramePool], udp_user: UserTag) -> Self {
         for (place, pool) in pools.iter().enumerate() {
             assert!(
                 usize::from(pool.index()) == place,
@@ -49,7 +61,7 @@ impl Frames {
         let sizes = std::array::from_fn(|bank| in_bank(bank).map_or(0, |pool| pool.region.bytes()));
         let bases = std::array::from_fn(|bank| in_bank(bank).map(|pool| pool.base).unwrap_or_default());
         let by_bank = std::array::from_fn(|bank| in_bank(bank).cloned());
-        Self(Arc::new(Pools { starts, sizes, bases, by_bank, shared }))
+        Self(Arc::new(Pools { starts, sizes, bases, by_bank, shared, udp_user }))
     }
 
     #[inline]
@@ -68,6 +80,12 @@ impl Frames {
         }
         // SAFETY: as in `bytes`. The bytes precede the event in the same slot, so they are sealed.
         unsafe { pool.region.slice(position - N, N) }.first_chunk()
+    }
+
+    /// Returns the prefix of an event from a pool of copies.
+    #[inline(always)]
+    fn copy_prefix(&self, event: &Event) -> CopyPrefix {
+        self.prefix(event).map_or(CopyPrefix::NONE, CopyPrefix::from_bytes)
     }
 
     /// Returns the frame's bytes, excluding the length field.
@@ -102,8 +120,7 @@ impl Frames {
         let pool = self.pool(event.bank());
         // Relaxed: the flag is set before the pool creates its first event, and the wait before the slot's.
         if pool.peer_per_event.load(Ordering::Relaxed) {
-            let prefix = self.prefix::<{ BYTES_BEFORE_COPY - Peer::BYTES }>(event);
-            return prefix.and_then(|bytes| bytes.first_chunk()).map_or(0, |bytes| u32::from_be_bytes(*bytes));
+            return self.copy_prefix(event).queued_us;
         }
         pool.states[pool.slot_at(event.position()) as usize].queued_us.load(Ordering::Relaxed)
     }
@@ -160,30 +177,62 @@ impl Frames {
         let pool = self.pool(event.bank());
         // Relaxed: the flag is set before the pool creates its first event.
         if pool.peer_per_event.load(Ordering::Relaxed) {
-            let prefix = self.prefix::<BYTES_BEFORE_COPY>(event);
-            return prefix.and_then(|bytes| bytes.first_chunk()).map_or(Peer::NONE, Peer::from_bytes);
+            return self.copy_prefix(event).sender;
         }
         pool.states[pool.slot_at(event.position()) as usize].origin().0
     }
 
-    /// Returns the number of the input that received the event. It is 0 for the native port, and for copies.
+    /// Returns the number of the input that received the event's datagram, or [`FRAME_PORT_INPUT`]. It is 0 for other
+    /// events, and for copies.
     #[inline]
     pub fn input(&self, event: &Event) -> u8 {
         let pool = self.pool(event.bank());
         pool.states[pool.slot_at(event.position()) as usize].origin().1
     }
 
-    /// Copies an event to `target`, after a [prefix](BYTES_BEFORE_COPY) with its sender, wait and ordinal.
+    /// Returns the user who published the event. It is [`UserTag::NONE`] for an event without an id.
+    #[inline]
+    pub fn user(&self, event: &Event) -> UserTag {
+        if !event.shape().has(FLAG_ID) {
+            return UserTag::NONE;
+        }
+        let pool = self.pool(event.bank());
+        match pool.user_tags.get() {
+            None if self.0.udp_user.is_none() || self.input(event) != FRAME_PORT_INPUT => UserTag::NONE,
+            None => self.0.udp_user,
+            Some(UserTags::InCopyPrefix) => self.copy_prefix(event).user,
+            Some(UserTags::BeforeFrame) => {
+                let prefix = self.prefix::<{ UserTag::BYTES + LENGTH_BYTES }>(event);
+                prefix.and_then(|bytes| bytes.first_chunk()).map_or(UserTag::NONE, |bytes| UserTag::from_bytes(*bytes))
+            }
+            Some(UserTags::InTable(table)) => table.at(pool.base.in_region(event.position())),
+        }
+    }
+
+    /// Returns whether this run has received the event in a datagram, on the port for frames or on an input.
+    #[inline]
+    pub fn is_datagram(&self, event: &Event) -> bool {
+        // Relaxed: the flag is set before the pool creates its first event.
+        let is_copy = self.pool(event.bank()).peer_per_event.load(Ordering::Relaxed);
+        if is_copy { self.copy_prefix(event).is_datagram } else { self.input(event) != 0 }
+    }
+
+    /// Copies an event to `target`, after its [prefix](CopyPrefix).
     ///
     /// # Panics
     ///
     /// Panics unless `target` has exactly the size of the prefix and the frame.
     #[inline(always)]
     pub fn copy_with_prefix(&self, event: &Event, target: &mut [u8]) {
-        let (prefix, frame) = target.split_at_mut(BYTES_BEFORE_COPY);
-        prefix[..Peer::BYTES].copy_from_slice(&self.sender(event).to_bytes());
-        prefix[Peer::BYTES..]
-            .copy_from_slice([self.queued_us(event), self.ordinal(event)].map(u32::to_be_bytes).as_flattened());
+        let prefix = CopyPrefix {
+            sender: self.sender(event),
+            user: self.user(event),
+            is_datagram: self.is_datagram(event),
+            queued_us: self.queued_us(event),
+            ordinal: self.ordinal(event),
+        };
+        let (before, frame) = target.split_at_mut(BYTES_BEFORE_COPY);
+        before.copy_from_slice(&prefix.to_bytes());
         frame.copy_from_slice(self.bytes(event));
     }
 

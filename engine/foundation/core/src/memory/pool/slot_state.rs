@@ -4,6 +4,9 @@ use crate::clock::Nanos;
 use crate::memory::Peer;
 use crate::sync::{Ordering, UnsafeCell};
 
+/// The [input number](SlotLabel::input) of the UDP port for frames.
+pub const FRAME_PORT_INPUT: u8 = u8::MAX;
+
 /// The facts that all events of a slot share.
 #[derive(Clone, Copy, Debug)]
 pub struct SlotLabel {
@@ -11,7 +14,7 @@ pub struct SlotLabel {
     /// Time that the data waited in a socket.
     pub queued_us: u32,
     pub peer: Peer,
-    /// The number of the [input](crate::memory::Frames::input), or 0 for the native port.
+    /// The number of the [input](crate::memory::Frames::input), or 0 if the data is not from a datagram.
     pub input: u8,
 }
 

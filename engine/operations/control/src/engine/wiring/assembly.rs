@@ -33,6 +33,7 @@ pub(super) struct Assembly {
 impl Assembly {
     /// Maps every pool of the plan on its NUMA node. The UMEMs exist already, and have the lowest pool indexes.
     pub fn new(context: &Context<'_>, xsk: &[XskReady], reserved: &mut Reserved) -> Result<Self, EngineError> {
+        let has_users = context.config.access.is_on();
         let mut pools = BTreeMap::new();
         let mut observers = Observers::default();
         for ready in xsk {
@@ -45,12 +46,17 @@ impl Assembly {
             let is_huge = region.backing() == Backing::HugePages;
             observers.memory(&plan.owner, plan.slots * plan.slot_bytes, is_huge, placement);
             let spec = PoolSpec { slot_bytes: plan.slot_bytes as usize, reliable: plan.is_reliable() };
-            pools.insert(plan.owner.clone(), FramePool::new(index as u8, region, &spec));
+            let pool = FramePool::new(index as u8, region, &spec);
+            // The connections of all users share these slots.
+            if has_users && plan.is_reliable() {
+                pool.keep_user_per_part();
+            }
+            pools.insert(plan.owner.clone(), pool);
         }
         let mut by_index: Vec<&FramePool> = xsk.iter().map(|ready| &ready.pool).chain(pools.values()).collect();
         by_index.sort_by_key(|pool| pool.index());
         Ok(Self {
-            frames: Frames::new(&by_index),
+            frames: if has_users { Frames::with_users(&by_index) } else { Frames::new(&by_index) },
             pools,
             agents: BTreeMap::new(),
             letters: DeadLetterLinks::new(context),

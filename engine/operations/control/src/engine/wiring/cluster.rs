@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 use eventstream_cluster::Directory;
 use eventstream_cluster::bootstrap::{self, BootstrapOptions, FIRST_EPOCH};
 use eventstream_cluster::driver::DriverOptions;
-use eventstream_cluster::transport::{ForwardedEvents, PROTOCOL, PeerTls};
+use eventstream_cluster::transport::{ForwardedEvents, PROTOCOL, PeerTls, UserSupport};
 use eventstream_cluster::{LogOptions, NodeOptions, read_identity};
 use eventstream_config::{Config, DedupScope};
 use eventstream_core::acks::{AckSender, AckStatus, AcksWanted};
@@ -230,6 +230,10 @@ impl Clustering {
             .spawn(context, vec![Box::new(admission), worker, Box::new(proposer), Box::new(forwarding)])?;
         node.set_retention(config);
         let mut view = view.with_readers(readers).with_repairs(node.maintenance());
+        // Until a takeover is confirmed, the predecessor may resume, and it may not know user tags.
+        let restart = context.run.is_restart.then(|| assembly.observers.spools.control.clone());
+        let is_confirmed = move || restart.as_ref().is_none_or(|restart| restart.is_serving());
+        let support = if config.access.is_on() { UserSupport::Wanted } else { UserSupport::Readable };
         let options = DriverOptions {
             directory: context.run.directory_in_use().map(|path| path.join(NAME)).unwrap_or_default(),
             node: node_options(config, entry_bytes_max),
@@ -239,6 +243,7 @@ impl Clustering {
             tls,
             settings: settings(config),
             id_scope: id_scope(config).to_string(),
+            user_support: Box::new(move || if is_confirmed() { support } else { UserSupport::Missing }),
             protocol: PROTOCOL,
             applied: Box::new(move |log, tip| view.follow(log, tip)),
             maintenance: node.maintenance(),

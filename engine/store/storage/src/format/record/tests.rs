@@ -1,4 +1,5 @@
 use super::*;
+use eventstream_core::clock::Nanos;
 use eventstream_core::frame::{FrameHeader, Priority};
 use proptest::prelude::*;
 
@@ -17,20 +18,23 @@ proptest! {
         (arrival_ns, origin) in any::<(Option<u64>, Option<(u64, bool)>)>(),
         reference in any::<Option<(u32, u64)>>(),
         (consumer, rejection) in (prop::option::of("[a-z.]{1,64}"), prop::option::of("[a-zä ]{1,90}")),
-        bare in any::<bool>(),
+        (bare, user) in (any::<bool>(), prop_oneof![Just(0), any::<u64>()].prop_map(UserTag)),
     ) {
         let frame = if bare { Vec::new() } else { frame("a/b", &payload) };
         let reference = reference.map(|(epoch, offset)| Reference { queue: LetterQueue::Shed, epoch, offset });
         let origin = origin.map(|(offset, is_of_group)| LetterOrigin { offset, is_of_group });
         let (class, kind) = (Class::ALL[class], Kind::ALL[kind]);
         let (consumer, rejection) = (consumer.as_deref(), rejection.as_deref());
-        let record = Record { time_ns, class, kind, reason, arrival_ns, reference, origin, consumer, rejection, frame: &frame };
+        let record = Record {
+            time_ns, class, kind, reason, arrival_ns, reference, origin, consumer, rejection, user, frame: &frame,
+        };
         let mut bytes = vec![9; 3];
         encode(&mut bytes, &record, offset, epoch, salt);
         let bytes = &bytes[3..];
         prop_assert_eq!(bytes.len(), encoded_bytes(&record));
         let view = RecordView {
-            offset, epoch, time_ns, class, kind, reason, arrival_ns, reference, origin, consumer, rejection, frame: &frame,
+            offset, epoch, time_ns, class, kind, reason, arrival_ns, reference, origin, consumer, rejection, user,
+            frame: &frame,
         };
         prop_assert_eq!(RecordView::decode(bytes, salt), Some(view));
         prop_assert_eq!(RecordView::decode(bytes, salt.wrapping_add(1)), None);
@@ -54,12 +58,14 @@ proptest! {
 
 #[test]
 fn two_step_encoding_matches_direct_encoding() {
-    for payload in [&b""[..], b"p", b"1234567", &[3; 500]] {
+    for (payload, user) in [(&b""[..], 0), (b"p", 0), (b"1234567", 0), (&[3; 500], 0), (b"", 1), (b"p", u64::MAX)] {
+        let user = UserTag(user);
         let frame = frame("a/b", payload);
         let (mut at_once, mut later) = (vec![7; 8], vec![7; 8]);
-        encode(&mut at_once, &Record::event(11, Class::Batch, &frame), 12, 13, 14);
-        encode_unplaced(&mut later, Class::Batch, &frame[LENGTH_BYTES..], Nanos::MAX);
-        assert_eq!(later.len(), 8 + event_bytes(frame.len() - LENGTH_BYTES));
+        encode(&mut at_once, &Record { user, ..Record::event(11, Class::Batch, &frame) }, 12, 13, 14);
+        encode_unplaced(&mut later, Class::Batch, &frame[LENGTH_BYTES..], user, Nanos::MAX);
+        assert!(unplaced_frame(&later[8..]).starts_with(&frame));
+        assert_eq!(later.len(), 8 + unplaced_bytes(frame.len() - LENGTH_BYTES, user));
         checksum_body(&mut later[8..]);
         place(&mut later[8..], &Place { offset: 12, epoch: 13, time_ns: 11, salt: 14 });
         assert_eq!(at_once, later);

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use eventstream_core::frame::FLAG_ROW;
+use eventstream_core::user::UserTag;
 use eventstream_record::columns::{RowBuilder, SetBuilder};
 use eventstream_record::schema::Schema;
 use eventstream_record::set::RecordSet;
@@ -60,7 +61,13 @@ fn write_rows(log: &mut EventLog, count: u64) -> Result<(), StorageError> {
         let start = records.len();
         let (flags, payload) =
             if numbers[0] % 100 == 99 { (0, payload(numbers[0])) } else { (FLAG_ROW, buffer[..length].to_vec()) };
-        encode_unplaced(&mut records, Class::Transactional, &[&[flags, 0, 1, b't'], &payload[..]].concat(), u64::MAX);
+        encode_unplaced(
+            &mut records,
+            Class::Transactional,
+            &[&[flags, 0, 1, b't'], &payload[..]].concat(),
+            UserTag::NONE,
+            u64::MAX,
+        );
         checksum_body(&mut records[start..]);
     }
     assert_eq!(log.append_unplaced(&records, &AppendClock::at(1000)).unwrap().bytes, records.len());

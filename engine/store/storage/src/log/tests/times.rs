@@ -2,6 +2,7 @@
 
 use eventstream_core::clock::unix_now;
 use eventstream_core::frame::{FrameHeader, LENGTH_BYTES, Priority, encode};
+use eventstream_core::user::UserTag;
 
 use super::*;
 use crate::format::{checksum_body, encode_unplaced};
@@ -12,7 +13,7 @@ const SECOND_NS: u64 = 1_000_000_000;
 fn put_received(log: &mut EventLog, received_ns: u64, now_ns: u64) {
     let (mut frame, mut record) = (Vec::new(), Vec::new());
     encode(&mut frame, &FrameHeader { id: Some([1; 16]), ..FrameHeader::new(Priority::Medium) }, b"t", b"");
-    encode_unplaced(&mut record, Class::Transactional, &frame[LENGTH_BYTES..], received_ns);
+    encode_unplaced(&mut record, Class::Transactional, &frame[LENGTH_BYTES..], UserTag::NONE, received_ns);
     checksum_body(&mut record);
     log.append_unplaced(&record, &AppendClock::at(now_ns)).unwrap();
     log.write(0).unwrap();

@@ -1,0 +1,84 @@
+//! The users and transports of the events in a forwarded batch. They travel beside its frames, in a field that a leader
+//! of 0.6.0 ignores.
+//!
+//! ```text
+//!   for each run of events with the same source:  u32 index of its first event × 2 + is_datagram │ u64 user tag
+//! ```
+//!
+//! Integers are big-endian. Events before the first run have the default source. An event without an id has no source,
+//! and neither starts nor ends a run.
+
+use bytes::Bytes;
+use eventstream_core::user::UserTag;
+
+const RUN_BYTES: usize = size_of::<u32>() + UserTag::BYTES;
+
+/// The user and the transport of an event with an id.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct EventSource {
+    pub user: UserTag,
+    /// Whether the forwarding node has received the event in a datagram.
+    pub is_datagram: bool,
+}
+
+/// The sources of a batch's events, as runs.
+#[derive(Debug, Default)]
+pub(crate) struct EventSources {
+    /// The index of the first event of each run, in ascending order, and the run's source.
+    runs: Vec<(usize, EventSource)>,
+}
+
+impl EventSources {
+    /// Sets the source of an event with an id. `index` must exceed those of all earlier calls.
+    pub fn push(&mut self, index: usize, source: EventSource) {
+        if source != self.runs.last().map(|(_, last)| *last).unwrap_or_default() {
+            self.runs.push((index, source));
+        }
+    }
+
+    /// Returns the source of an event with an id.
+    pub fn get(&self, index: usize) -> EventSource {
+        let started = &self.runs[..self.runs.partition_point(|(first, _)| *first <= index)];
+        started.last().map(|(_, source)| *source).unwrap_or_default()
+    }
+
+    /// Replaces all users with [`UserTag::NONE`].
+    pub fn clear_users(&mut self) {
+        self.runs.iter_mut().for_each(|(_, source)| source.user = UserTag::NONE);
+    }
+
+    pub fn encode(&self) -> Bytes {
+        let mut bytes = Vec::with_capacity(self.runs.len() * RUN_BYTES);
+        for (first, source) in &self.runs {
+            bytes.extend(((*first as u32) << 1 | u32::from(source.is_datagram)).to_be_bytes());
+            bytes.extend(source.user.to_bytes());
+        }
+        bytes.into()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Self {
+        let run = |&[a, b, c, d, user @ ..]: &[u8; RUN_BYTES]| {
+            let word = u32::from_be_bytes([a, b, c, d]);
+            ((word >> 1) as usize, EventSource { user: UserTag::from_bytes(user), is_datagram: word & 1 != 0 })
+        };
+        Self { runs: bytes.as_chunks().0.iter().map(run).collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_change_of_the_source_takes_space() {
+        let all = [(0, false), (0, true), (0, true), (u64::MAX, false), (1, true), (1, true), (0, false)];
+        let all = all.map(|(user, is_datagram)| EventSource { user: UserTag(user), is_datagram });
+        let mut sources = EventSources::default();
+        sources.push(0, all[0]);
+        assert!(sources.encode().is_empty(), "TCP without users");
+        all.iter().enumerate().skip(1).for_each(|(index, source)| sources.push(index, *source));
+        assert_eq!(sources.encode().len(), 4 * RUN_BYTES);
+        let decoded = EventSources::decode(&sources.encode());
+        assert!((0..all.len()).map(|index| decoded.get(index)).eq(all));
+    }
+}
