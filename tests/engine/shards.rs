@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 use eventstream_core::frame::Priority;
 use eventstream_storage::log::Trust;
 use eventstream_tests::acks::{Reader, frame_with_ack, wire_id};
-use eventstream_tests::client::{WAIT_TIMEOUT, connect};
+use eventstream_tests::client::connect;
 use eventstream_tests::data_directory::{DataDir, map_records};
 use eventstream_tests::engine_process::{Engine, Setup, count, sum};
 use eventstream_tests::ports::free_ports;
@@ -47,14 +47,6 @@ fn an_id_is_stored_once_and_in_order_whichever_shards_receive_it() {
     let busy = status["workers"].as_array().unwrap().iter().filter(|worker| worker["busy_ns"] != 0);
     assert_eq!(busy.count(), 4, "{status:#}");
 
-    let [port] = free_ports();
-    engine.rewrite_config(&format!(
-        "{}inputs: [{{udp_port: {port}, format: datagram, topic: f, id: {{bytes: 8}}}}]\n",
-        config(4)
-    ));
-    engine.ask(&["reload"]);
-    assert!(engine.wait_for_log("the order of A/B feeds", WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
-
     let successor = start(16);
     for ids in ids.chunks(ids.len() / 16) {
         let mut client = connect(successor.tcp_port());
@@ -67,4 +59,31 @@ fn an_id_is_stored_once_and_in_order_whichever_shards_receive_it() {
     }
     let (stored, _) = map_records(&dir.path().join("log/default"), Trust::Nothing, |record| record.event().id());
     assert!(stored.into_iter().eq(ids.into_iter().map(|id| Some(wire_id(id)))));
+}
+
+#[test]
+fn the_lines_of_a_feed_keep_one_order_among_shards() {
+    const COUNT: u64 = 2000;
+    let dir = DataDir::new();
+    let ports: [u16; 2] = free_ports();
+    let [one, other] = ports.map(|port| format!("{{udp_port: {port}, format: datagram, topic: f, id: {{bytes: 8}}}}"));
+    let config = format!("layout: {{shards: 4}}\nudp: {{sockets: 4}}\ninputs: [{one}, {other}]\n");
+    let engine = Setup::default().config(&(dir.storage("") + &config)).start();
+    // Several sockets would divide these senders among them.
+    let sockets = ["127.0.0.2:0", "127.0.0.5:0"].map(|address| UdpSocket::bind(address).unwrap());
+    for number in 1..=COUNT {
+        for (socket, port) in sockets.iter().zip(ports) {
+            socket.send_to(&number.to_be_bytes(), ("127.0.0.1", port)).unwrap();
+        }
+        if number.is_multiple_of(200) {
+            engine.wait_until("the copies", |status| count(status, "/events/duplicate") == number);
+        }
+    }
+    let status = engine.status();
+    let busy = status["workers"].as_array().unwrap().iter().filter(|worker| worker["busy_ns"] != 0);
+    assert_eq!(busy.count(), 1, "{status:#}");
+    engine.drain().assert_balanced();
+    let (stored, _) =
+        map_records(&dir.path().join("log/default"), Trust::Nothing, |record| record.event().payload().to_vec());
+    assert!(stored.into_iter().eq((1..=COUNT).map(u64::to_be_bytes)));
 }

@@ -219,3 +219,47 @@ fn a_crash_soon_after_a_reset_drops_no_new_message_and_digits_show_no_loss() {
     ended.assert_balanced();
     assert_eq!((ended.processed(), ended.count("/inputs/1/sequence/missing")), (50, 0));
 }
+
+#[test]
+fn the_manuals_protocols_lose_only_their_copies_across_a_stop() {
+    let dir = DataDir::new();
+    let [mold, rtp, ccsds] = free_ports();
+    let input = |port, id, key| {
+        format!("{{udp_port: {port}, format: datagram, topic: '{port}/{{key}}', id: {id}, key: {key}}}")
+    };
+    let inputs = [
+        input(mold, "{at: 10, bytes: 8, count: {at: 18, bytes: 2}, scope: key}", "{bytes: 10}"),
+        input(rtp, "{at: 2, bytes: 2, scope: key}", "{at: 8, bytes: 4, format: big_endian}"),
+        input(ccsds, "{at: 2, bytes: 2, bits: 14, scope: key}", "{bytes: 2, format: big_endian}"),
+    ];
+    let setup = Setup::default().config(&format!("{}inputs: [{}]\n", dir.storage(""), inputs.join(", ")));
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let send = |port, parts: &[&[u8]]| _ = socket.send_to(&parts.concat(), (Ipv4Addr::LOCALHOST, port)).unwrap();
+    // Each run of the senders has the same numbers. Of its 5 packets for each number, 4 have an id.
+    let send_run = |run: u8, indexes: std::ops::Range<u16>| {
+        for index in indexes {
+            for count in [0, 1] {
+                send(mold, &[&[b'0' + run; 10], &u64::from(index + 1).to_be_bytes(), &[0, count]]);
+            }
+            send(rtp, &[&[0x80, 0], &(21_000 + index).to_be_bytes(), &[run; 4], &[0, 0, 0, 7]]);
+            // A receiver report (RFC 3550, section 6.4.2).
+            send(rtp, &[&[0x81, 201, 0, 7, 0, 0, 0, 9, 0, 0, 0, 7], &[0; 20]]);
+            // The count wraps around below the two sequence flags.
+            send(ccsds, &[&[8, 1], &(0xc000 | (16_380 + index)).to_be_bytes(), &[0, 0, run]]);
+        }
+    };
+    let engine = setup.start();
+    send_run(1, 0..20);
+    engine.wait_until("the first run", |report| count(report, "/events/accepted") == 5 * 20);
+    assert_eq!(engine.drain().processed(), 5 * 20);
+
+    let engine = setup.start();
+    send_run(1, 15..20);
+    send_run(2, 10..30);
+    engine.wait_until("the second run", |report| count(report, "/events/accepted") == 5 * 25);
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!((ended.processed(), ended.count("/events/duplicate")), (5 + 5 * 20, 4 * 5));
+    let counts = |name| [0, 1, 2].map(|index| ended.count(&format!("/inputs/{index}/sequence/{name}")));
+    assert_eq!((counts("missing"), counts("resets")), ([0; 3], [0, 1, 1]));
+}

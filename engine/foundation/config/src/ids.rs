@@ -33,15 +33,17 @@ settings! {
         pub scope: Option<IdScope> => optional(IdScope::WORDS), defaults_to("`topic`");
         /// Encoding of the sequence number in the id field, which is used to report gaps.
         pub sequence: SequenceFormat = SequenceFormat::Auto => SequenceFormat::WORDS, sparse;
+        /// Number of low bits of the field that form the id, if its other bits are flags.
+        pub bits: Option<u8> => optional(range(2, 64, "bits")), defaults_to("all");
         /// Field with the number of messages in a packet, if the sequence number counts those. It has the same encoding.
         pub count: Option<CountField> => nullable(section()), sparse;
         /// Whether numbers that are reused after a reset or wrap-around are new messages, instead of duplicates. The
-        /// engine detects a reset when a sender's number jumps back by more than 1,024, jumps forward by more than
-        /// 16,777,216, or returns to the session's first numbers. It misses three cases: the sender repeats the start of
-        /// a session of up to 65 messages byte for byte; a session had at most about 1,024 messages, and the first eight of the
-        /// next are lost; or a standby at another address starts no more than 65,536 behind the other senders. With
-        /// `true`, the first message after a crash also starts a session.
-        pub reset: Option<bool> => optional(Boolean), defaults_to("true, but only after three consecutive numbers");
+        /// engine detects a reset when one of a sender's last 1,024 numbers returns with another payload, or when its
+        /// number jumps back by more than 1,024, jumps forward by more than 16,777,216, or returns to the session's
+        /// first numbers. It misses two cases: the sender repeats recent messages byte for byte, unless it starts over
+        /// after more than 65; or a standby at another address starts no more than 65,536 behind the other senders.
+        /// With `true`, the first message after a crash also starts a session.
+        pub reset: Option<bool> => optional(Boolean), defaults_to("true, if the ids look like a counter");
     }
 }
 
@@ -70,7 +72,8 @@ impl IdOptions {
 
     /// Returns whether two inputs with these options and the same topic can form one feed.
     pub fn is_like(self, other: Self) -> bool {
-        let rules = |it: Self| (it.is_per_sender(), it.is_per_key(), it.sequence, it.count.is_some(), it.reset);
+        let rules =
+            |it: Self| (it.is_per_sender(), it.is_per_key(), it.sequence, it.bits, it.count.is_some(), it.reset);
         rules(self) == rules(other)
     }
 
@@ -119,6 +122,17 @@ impl IdKeys {
         if self.payload && (item.has("at") || item.has("bytes")) {
             item.key("payload").error("set either `payload: true` or a field with `at` and `bytes`, not both");
         }
+        match (options.bits, id) {
+            (None, _) => {}
+            (Some(bits), InputId::Field { bytes: bytes @ ..=FIELD_BYTES, .. })
+                if options.sequence != SequenceFormat::Decimal =>
+            {
+                if u16::from(bits) > 8 * bytes {
+                    item.key("bits").error(format!("exceeds the {} bits of the field; raise `bytes`", 8 * bytes));
+                }
+            }
+            _ => item.key("bits").error(format!("needs a binary field of at most {FIELD_BYTES} bytes")),
+        }
         let names_format = !matches!(options.sequence, SequenceFormat::Auto | SequenceFormat::Off);
         let uses =
             [("sequence", names_format), ("count", options.count.is_some()), ("reset", options.reset == Some(true))];
@@ -127,7 +141,11 @@ impl IdKeys {
                 (InputId::Payload, _) => "a field with `at` and `bytes`, not the whole payload".to_owned(),
                 (_, SequenceFormat::Off) => "a sequence number; remove `sequence: off`".to_owned(),
                 (InputId::Field { bytes, .. }, format) => {
-                    format!("a field of at most {} bytes; this one has {bytes}", bytes_max(format))
+                    format!(
+                        "a field of at most {} bytes; this one has {bytes}. If it includes a session, make that the \
+                         input's `key`, and set `scope: key`",
+                        bytes_max(format)
+                    )
                 }
             };
             item.key(key).error(format!("needs {rule}"));
@@ -163,6 +181,13 @@ impl Kind<InputId> for IdKind {
 }
 
 impl Input {
+    /// Returns whether another of the `inputs` can receive copies of this one's messages.
+    pub(super) fn has_other_line(&self, inputs: &[Self]) -> bool {
+        let is_line = |input: &Self| input.id.is_some() && !input.id_options.is_per_sender();
+        is_line(self)
+            && inputs.iter().any(|other| is_line(other) && other.topic == self.topic && other.name != self.name)
+    }
+
     /// Returns whether messages with different keys can have the same id field.
     fn has_key_outside_id(&self) -> bool {
         let (Some(InputId::Field { at, bytes }), Some(key)) = (self.id, self.key) else { return false };
@@ -230,8 +255,8 @@ impl Config {
             if let Some(other) = self.inputs[..index].iter().find(differs) {
                 warnings.push(format!(
                     "the options of {place} differ from the id options of input {}, which has the same topic, so \
-                     the two inputs are not treated as one feed. Use the same `scope`, `sequence`, `count` and \
-                     `reset` values for both",
+                     the two inputs are not treated as one feed. Use the same `scope`, `sequence`, `bits`, `count` \
+                     and `reset` values for both",
                     other.name
                 ));
             }
@@ -288,6 +313,7 @@ mod tests {
             "{scope: topic}",
             "{sequence: off}",
             "{reset: true}",
+            "{at: 2, bytes: 2, bits: 14}",
             "{reset: false, count: {at: 8}}",
             "{at: 2, bytes: 19, scope: sender, sequence: decimal, reset: true}",
         ] {
@@ -309,6 +335,11 @@ mod tests {
             ("{payload: true, reset: true}", "id.reset: needs a field with"),
             ("{bytes: 9, reset: true}", "id.reset: needs a field of at most 8 bytes; this one has 9"),
             ("{bytes: 20, sequence: decimal}", "id.sequence: needs a field of at most 19 bytes"),
+            ("{bytes: 18, count: {at: 18}}", "If it includes a session, make that the input's `key`"),
+            ("{bytes: 2, bits: 17}", "id.bits: exceeds the 16 bits of the field"),
+            ("{bytes: 9, bits: 14}", "id.bits: needs a binary field"),
+            ("{bits: 14, sequence: decimal}", "id.bits: needs a binary field"),
+            ("{payload: true, bits: 14}", "id.bits: needs a binary field"),
             ("{sequence: off, count: {}}", "id.count: needs a sequence number"),
             ("{scope: key}", "id.scope: needs the input's `key`"),
             ("{sequence: off, reset: true}", "id.reset: needs a sequence number"),

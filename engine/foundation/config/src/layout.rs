@@ -36,8 +36,8 @@ settings! {
         /// - `explicit`: the threads listed in `runners`
         pub mode: LayoutMode = LayoutMode::Auto => LayoutMode::WORDS;
         /// Number of threads that each run the whole pipeline for their own NIC queues or sockets. `auto` makes as many
-        /// as the sources, cores and memory allow, but keeps one dispatcher with gap_tracking, inputs with ids, or an
-        /// application's handlers. Dedicated or explicit mode, and added dispatchers or workers, exclude shards.
+        /// as the sources, cores and memory allow, but keeps one dispatcher with an application's handlers.
+        /// Dedicated or explicit mode, and added dispatchers or workers, exclude shards.
         pub shards: u32 = Self::AUTO => word_or("auto", Self::AUTO, range(1, Self::SHARDS_MAX.into(), "shards"));
         /// CPUs for the data threads. If the list is empty, the engine chooses from all CPUs that the process may use.
         pub cpus: Vec<u32> => cpu_list();
@@ -131,21 +131,6 @@ impl crate::Config {
             ("workers.batch", self.workers.batch > 1),
         ];
         keys.into_iter().find_map(|(key, excludes)| excludes.then_some(key))
-    }
-
-    /// Returns a key whose feature compares the events of different sources, and so needs them in one order.
-    pub fn key_for_one_dispatcher(&self) -> Option<String> {
-        let input = self.inputs.iter().position(|input| input.id.is_some()).map(|index| format!("inputs[{index}].id"));
-        input.or_else(|| self.gap_tracking.enabled.then(|| "gap_tracking.enabled".into()))
-    }
-
-    /// Returns a warning if that feature runs on several `shards`.
-    pub fn shard_order_warning(&self, shards: usize) -> Option<String> {
-        let place = self.places.of(&self.key_for_one_dispatcher().filter(|_| shards > 1)?);
-        Some(format!(
-            "{place} is used with {shards} shards. Duplicates are still dropped, but the order of A/B feeds and of a \
-             producer's sources needs a restart with `layout.shards: auto`"
-        ))
     }
 }
 

@@ -31,10 +31,11 @@ impl Input {
         self.decoding.as_ref().is_some_and(|decoding| decoding.decode.properties().has_series)
     }
 
-    /// Returns whether the input can have several sockets. A multicast group has a single one of its own.
-    fn gains_from_sockets(&self) -> bool {
+    /// Returns whether the input can have several sockets. A multicast group has a single one of its own. So has
+    /// each line of an A/B feed: the first UDP agent reads all single sockets, which keeps the lines in order.
+    fn gains_from_sockets(&self, inputs: &[Self]) -> bool {
         let is_multicast = !self.multicast_groups.is_empty() || self.address.is_some_and(|it| it.is_multicast());
-        self.udp_port.is_some() && !self.is_statsd() && !is_multicast
+        self.udp_port.is_some() && !self.is_statsd() && !is_multicast && !self.has_other_line(inputs)
     }
 }
 
@@ -53,10 +54,10 @@ impl SocketLayout {
         if self.is_set { self.count } else { 1 }
     }
 
-    /// Returns the number of sockets on an input's port. statsd has one, because gauges need an order, and merging
-    /// series costs more than reading them.
-    pub fn count_for(self, input: &Input) -> usize {
-        if input.gains_from_sockets() { self.count } else { 1 }
+    /// Returns the number of sockets on the port of one of the `inputs`. statsd has one, because gauges need an order,
+    /// and merging series costs more than reading them.
+    pub fn count_for(self, input: &Input, inputs: &[Input]) -> usize {
+        if input.gains_from_sockets(inputs) { self.count } else { 1 }
     }
 }
 
@@ -78,8 +79,7 @@ impl Config {
     pub fn choose_sockets(&mut self, core_count: usize, planned_bytes: &dyn Fn(&Self) -> Option<u64>) {
         if self.sets_sockets()
             || self.xdp.is_on()
-            || self.key_for_one_dispatcher().is_some()
-            || !self.inputs.iter().any(Input::gains_from_sockets)
+            || !self.inputs.iter().any(|input| input.gains_from_sockets(&self.inputs))
         {
             return;
         }
@@ -135,7 +135,8 @@ impl Config {
         let layout = self.socket_layout();
         let group_count = self.xdp.multicast_groups.len();
         let of_input = |input: &Input| {
-            let unicast_count = if input.takes_unicast(&self.inputs) { layout.count_for(input) } else { 0 };
+            let unicast_count =
+                if input.takes_unicast(&self.inputs) { layout.count_for(input, &self.inputs) } else { 0 };
             let joins_xdp_groups = input.multicast_groups.is_empty() && input.address.is_none();
             unicast_count + if joins_xdp_groups { group_count } else { input.channels().len() }
         };
@@ -160,7 +161,7 @@ impl Config {
             (_, after) => after.is_none(),
         });
         let ports = self.inputs.iter().filter(|input| input.udp_port.is_some());
-        let socket_count: usize = ports.map(|input| layout.count_for(input)).sum();
+        let socket_count: usize = ports.map(|input| layout.count_for(input, &self.inputs)).sum();
         let kernel_bytes = limit_bytes / KERNEL_SHARE;
         socket_count as u64 * self.kernel_buffer_bytes() <= kernel_bytes
             && buffer_bytes + table_bytes <= limit_bytes - kernel_bytes

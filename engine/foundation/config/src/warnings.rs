@@ -20,7 +20,6 @@ impl Config {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.ineffective_settings();
         warnings.extend(self.id_warnings());
-        warnings.extend(self.shard_order_warning(self.layout.shards as usize));
         warnings.extend(self.filter_warnings());
         warnings.extend(self.unmatchable_elements());
         warnings.extend(self.table_warnings());

@@ -23,7 +23,6 @@ fn takes_datagram_load(config: &Config, nic: &Nic, role: Role) -> bool {
 pub(super) fn shard_count(config: &Config, nic: &Nic, cores: &Cores) -> usize {
     let keeps_stages = config.layout.mode != LayoutMode::Auto
         || config.key_against_shards().is_some()
-        || config.key_for_one_dispatcher().is_some()
         || config.places.has_custom_handlers;
     if config.layout.shards != Layout::AUTO || keeps_stages {
         return config.layout.shards as usize;

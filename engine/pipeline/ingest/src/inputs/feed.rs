@@ -9,6 +9,7 @@
 //! - **Invariant**: a stream's highest position changes only by compare-and-swap, so each gap and each reset is
 //!   reported once. The other values are hints, accessed with Relaxed.
 
+mod fingerprints;
 mod gaps;
 mod holes;
 mod path;
@@ -34,12 +35,13 @@ use eventstream_core::memory::sparse_atomics;
 use eventstream_core::runtime::clock::unix_now;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use self::fingerprints::Rings;
 use self::gaps::OpenGaps;
 pub use self::gaps::{Gap, Review, Stage, Subject};
 use self::holes::Holes;
 pub use self::path::PathLoss;
 use self::path::{Context, Path};
-use self::position::{Position, after_jump, generation, generation_at, next_generation, offset, session};
+use self::position::{Position, after_jump, generation, generation_at, may_repeat, next_generation, offset, session};
 pub(super) use self::producers::FRAMES_KEY;
 use self::resets::{GAP_MAX, LAG_MAX, REORDER_MAX, Step};
 pub(super) use self::snapshot::FeedSnapshot;
@@ -116,6 +118,7 @@ struct Rules {
     /// received in the session.
     is_guessed: bool,
     is_per_sender: bool,
+    has_counts: bool,
     /// Whether each key or producer has its own stream.
     has_subjects: bool,
     /// The `reset` setting. Without it, ids change only once a steady stream has been reset or has wrapped around.
@@ -135,6 +138,7 @@ pub struct Feed {
     nonce: AtomicU64,
     streams: Table<Stream>,
     paths: Table<Path>,
+    rings: Rings,
     /// For each stream, a [`Window`] of the received positions. It is only used to avoid redundant reports to the
     /// control thread, so losing a bit is harmless.
     seen: Box<[AtomicU64]>,
@@ -169,10 +173,11 @@ impl Feed {
             format: options.sequence,
             modulus: match options.sequence {
                 SequenceFormat::Decimal => 10_u64.pow(bytes.min(MODULUS_DIGITS_MAX)),
-                _ => 1 << (8 * bytes).min(MODULUS_BITS_MAX),
+                _ => 1 << options.bits.map_or(8 * bytes, u32::from).min(MODULUS_BITS_MAX),
             },
             is_guessed: !is_declared && options.reset != Some(true),
             is_per_sender: options.is_per_sender(),
+            has_counts: options.count.is_some(),
             has_subjects: options.is_per_key(),
             reset: options.reset,
             is_replicated,
@@ -193,6 +198,7 @@ impl Feed {
             nonce: RandomState::new().hash_one(0_u8).into(),
             streams: Table::new(stream_count),
             paths: Table::new(path_count),
+            rings: Rings::new(Table::<Path>::capacity(path_count)),
             seen: sparse_atomics(Table::<Stream>::capacity(stream_count) * words_per_stream),
             words_per_stream,
             candidates: Box::default(),
@@ -238,8 +244,9 @@ impl Feed {
         if message.is_text && self.rules.is_guessed && offset(stream.highest.load(Relaxed)) == 0 {
             return None;
         }
+        let listed = self.paths.entry(subject ^ sender ^ message.input_key);
         let mut unlisted = None;
-        let path = self.paths.entry(subject ^ sender ^ message.input_key).map_or_else(
+        let path = listed.map_or_else(
             || {
                 self.untracked.fetch_add(1, Relaxed);
                 &*unlisted.insert(Path::default())
@@ -256,8 +263,8 @@ impl Feed {
         }
         let kind = match step {
             Step::Start => None,
-            Step::Reset | Step::Jump => {
-                stream.note_session(step == Step::Reset);
+            Step::Reset | Step::Reuse | Step::Jump => {
+                stream.note_session(step);
                 Some(NoteKind::Reset)
             }
             Step::Resume(_) => Some(NoteKind::Reset),
@@ -282,6 +289,9 @@ impl Feed {
                 lap_start: span.start - offset(span.start) % self.rules.modulus,
             };
             path.record(message, span.clone(), context);
+            if listed.is_some() {
+                self.remember_payload(path, span.start, message);
+            }
         }
         let mut gap_length = 0;
         // A reported gap can still be filled once the numbers are no longer trusted.
@@ -295,7 +305,7 @@ impl Feed {
         // A late message cannot make an earlier session wrap around.
         let is_late = matches!(step, Step::Behind(_) | Step::Straggler(_)) && session(span.start) != session(highest);
         let end = if is_late && self.rules.reset.is_none() { stream.previous.load(Relaxed) } else { Position::MAX };
-        Some(Tracked { id_seed: self.id_seed(index, span.start.min(end)), is_new, gap_length })
+        Some(Tracked { id_seed: self.id_seed((index, stream), span.start.min(end)), is_new, gap_length })
     }
 
     /// Places a message in its stream. Returns its step, the highest position before it, and the positions that it has.
@@ -315,25 +325,27 @@ impl Feed {
         // Acquire, here and on failure: paired with the swap below, which publishes `previous` and `gap_end`.
         let mut highest = stream.highest.load(Acquire);
         loop {
-            let step = self.classify((index, stream), path, highest, reduced, message);
-            // A session starts at an offset of one modulus, so that earlier numbers can still arrive.
-            let span = span_at(match step {
-                Step::Behind(position) | Step::Straggler(position) => return (step, highest, span_at(position)),
-                Step::Start => highest.max(self.first_session.load(Relaxed)) + modulus + reduced,
-                Step::Reset | Step::Jump => {
-                    // After a stray message, the previous session is the newer one.
-                    let newest = stream.previous.swap(highest, Relaxed).max(highest);
-                    match self.rules.reset == Some(true) || step == Step::Reset && stream.is_steady() {
-                        true => self.after_reset(newest) + modulus + reduced,
-                        false => after_jump(highest) + modulus * self.lap(highest) + reduced,
-                    }
-                }
-                Step::Resume(position) => {
-                    stream.previous.store(highest, Relaxed);
-                    position
-                }
-                Step::Ahead(position) => position,
-            });
+            let mut step = self.classify((index, stream), path, highest, reduced, message);
+            // A session starts at an offset of one modulus, so that earlier numbers can still arrive. There is no
+            // position yet if the session needs new ids.
+            let mut position = match step {
+                Step::Start => Some(highest.max(self.first_session.load(Relaxed)) + modulus + reduced),
+                Step::Reset | Step::Jump if self.rules.reset == Some(true) => None,
+                Step::Reset if stream.is_steady() => None,
+                Step::Reuse => None,
+                Step::Reset | Step::Jump => Some(after_jump(highest) + modulus * self.lap(highest) + reduced),
+                Step::Behind(at) | Step::Straggler(at) | Step::Resume(at) | Step::Ahead(at) => Some(at),
+            };
+            // Whatever the numbers suggest, a different payload needs a different id.
+            if position.take_if(|at| step != Step::Start && self.is_reused(stream, path, *at, message)).is_some() {
+                step = Step::Reuse;
+            }
+            let span = span_at(position.unwrap_or_else(|| self.renew_ids(stream, highest) + modulus + reduced));
+            match step {
+                Step::Behind(_) | Step::Straggler(_) => return (step, highest, span),
+                Step::Start | Step::Ahead(_) => {}
+                _ => stream.previous.store(highest, Relaxed),
+            }
             if reports_gaps && matches!(step, Step::Ahead(_)) && span.start > highest + 1 {
                 stream.gap_end.fetch_max(span.start, Relaxed);
             }
@@ -345,6 +357,18 @@ impl Feed {
                 Err(newer) => highest = newer,
             }
         }
+    }
+
+    /// Returns a session after `highest` in which no id has been used.
+    #[cold]
+    fn renew_ids(&self, stream: &Stream, highest: Position) -> u64 {
+        // After a stray message, the previous session is the newer one.
+        let newest = stream.previous.load(Relaxed).max(highest);
+        let next = self.after_reset(newest);
+        if may_repeat(next, newest) || may_repeat(next, highest) {
+            stream.era.fetch_add(1, Relaxed);
+        }
+        next
     }
 
     #[cold]
@@ -372,12 +396,13 @@ impl Feed {
 
     /// Until a number is reused, the seed is 0, so that other nodes and the run after a crash make the same ids.
     #[inline]
-    fn id_seed(&self, stream: usize, position: Position) -> u64 {
+    fn id_seed(&self, (index, stream): (usize, &Stream), position: Position) -> u64 {
         let nonce = self.nonce.load(Relaxed);
+        let era = u64::from(stream.era.load(Relaxed)) << 32;
         match self.rules.reset {
-            Some(true) => xxh3_64_with_seed(&position.to_le_bytes(), nonce.wrapping_add(stream as u64)),
-            None if !self.is_first_use(position) => {
-                let epoch = [generation(position).into(), self.lap(position)].map(u64::to_le_bytes);
+            Some(true) => xxh3_64_with_seed(&position.to_le_bytes(), nonce.wrapping_add(era | index as u64)),
+            None if era != 0 || !self.is_first_use(position) => {
+                let epoch = [era | u64::from(generation(position)), self.lap(position)].map(u64::to_le_bytes);
                 xxh3_64_with_seed(epoch.as_flattened(), if self.rules.is_replicated { 0 } else { nonce })
             }
             _ => 0,

@@ -6,7 +6,9 @@ use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use eventstream_config::{INPUT_TOPIC_BYTES_MAX, IdOptions, Input, InputId, InputKey, KEY_BYTES_MAX, KEY_PLACEHOLDER};
+use eventstream_config::{
+    INPUT_TOPIC_BYTES_MAX, IdOptions, Input, InputId, InputKey, KEY_BYTES_MAX, KEY_PLACEHOLDER, SequenceFormat,
+};
 use eventstream_core::frame::{FLAG_ID, HEADER_BYTES, LENGTH_BYTES};
 use eventstream_core::memory::Peer;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
@@ -16,6 +18,8 @@ use super::feed::{Feed, Message};
 const ID_BYTES: usize = 16;
 /// The count with which MoldUDP64 ends a session. Like a heartbeat, that packet has no messages.
 const END_OF_SESSION: &[u8] = &[0xff; 2];
+/// The key of the RTCP packets on an RTP input.
+const RTCP_KEY: &[u8] = b"rtcp";
 
 /// Maximum size of a frame header: the length, flags, topic length, id and topic.
 pub const HEAD_BYTES_MAX: usize = LENGTH_BYTES + HEADER_BYTES + ID_BYTES + INPUT_TOPIC_BYTES_MAX;
@@ -37,12 +41,41 @@ pub(crate) struct Head {
     key: Option<InputKey>,
     id: Option<InputId>,
     id_options: IdOptions,
+    /// Whether the id and the key are the sequence number and the SSRC of an RTP header.
+    is_rtp: bool,
     /// Hash seed for ids. It depends only on the topic, so that a feed received on two ports gets the same ids.
     seed: u64,
     /// Tracks the ids, if they are sequence numbers.
     pub feed: Option<Arc<Feed>>,
     /// Identifies the input within its feed. It is constant once agents use the input.
     pub input_key: AtomicU64,
+}
+
+fn has_rtp_fields(input: &Input) -> bool {
+    let options = input.id_options;
+    input.id == Some(InputId::Field { at: 2, bytes: 2 })
+        && input.key.is_some_and(|key| (key.at, key.bytes) == (8, 4))
+        && options.bits.is_none()
+        && !matches!(options.sequence, SequenceFormat::LittleEndian | SequenceFormat::Decimal)
+}
+
+/// Returns whether a packet on an RTP port is RTCP (RFC 5761, section 4). It has its length where RTP has its number.
+#[inline]
+fn is_rtcp(payload: &[u8]) -> bool {
+    let [0x80..=0xbf, 192..=223, high, low, ..] = *payload else { return false };
+    4 * (usize::from(u16::from_be_bytes([high, low])) + 1) <= payload.len()
+}
+
+/// Returns a copy of a field of up to 8 bytes in which only the low `bits` are left.
+#[inline]
+fn low_bits<'b>(field: &[u8], bits: u8, format: SequenceFormat, buffer: &'b mut [u8; 8]) -> &'b [u8] {
+    let mask = u64::MAX >> (64 - bits);
+    *buffer = match format {
+        SequenceFormat::LittleEndian => mask.to_le_bytes(),
+        _ => (mask << (64 - 8 * field.len())).to_be_bytes(),
+    };
+    buffer.iter_mut().zip(field).for_each(|(mask, byte)| *mask &= byte);
+    &buffer[..field.len()]
 }
 
 impl Head {
@@ -63,6 +96,7 @@ impl Head {
             key: input.key,
             id: input.id,
             id_options: input.id_options,
+            is_rtp: has_rtp_fields(input),
             seed: xxh3_64(input.topic.as_str().as_bytes()),
             feed,
             input_key: RandomState::new().hash_one(&input.name).into(),
@@ -101,6 +135,9 @@ impl Head {
 
     /// Returns the id of a payload, and records its sequence number.
     fn id(&self, peer: &Peer, key: &[u8], (field, count): (&[u8], Option<&[u8]>), payload: &[u8]) -> [u8; ID_BYTES] {
+        let IdOptions { bits, sequence, .. } = self.id_options;
+        let mut buffer = [0; 8];
+        let field = bits.map_or(field, |bits| low_bits(field, bits, sequence, &mut buffer));
         let sender = self.id_options.is_per_sender().then_some(&peer.address[..]);
         let key = self.id_options.is_per_key().then_some(key);
         // A heartbeat has the same number as the next packet, so the count is part of the id.
@@ -113,7 +150,8 @@ impl Head {
                 Some(count) => feed.parse(count),
             };
             let (input_key, subject) = (self.input_key.load(Ordering::Relaxed), key.unwrap_or_default());
-            let is_text = field.len() > 1 && field.iter().all(|byte| byte.is_ascii_digit() || *byte == b' ');
+            let is_text =
+                bits.is_none() && field.len() > 1 && field.iter().all(|byte| byte.is_ascii_digit() || *byte == b' ');
             let message = |(number, count)| Message {
                 input_key,
                 address: &peer.address,
@@ -165,9 +203,14 @@ impl Head {
     ) -> Option<usize> {
         let source = self.source(sources, peer);
         let payload = bytes.get(at..at + length)?;
-        let field = self.id_fields(payload);
+        let is_rtcp = self.is_rtp && is_rtcp(payload);
+        let field = self.id_fields(payload).filter(|_| !is_rtcp);
         let mut key_buffer = None;
-        let key = self.key.map_or(&[][..], |key| key.text(payload, key_buffer.insert([0; KEY_BYTES_MAX])));
+        let key = match self.key {
+            None => &[][..],
+            Some(_) if is_rtcp => RTCP_KEY,
+            Some(key) => key.text(payload, key_buffer.insert([0; KEY_BYTES_MAX])),
+        };
         let topic_bytes = self.topic_bytes(source.len(), key.len());
         let body_bytes = HEADER_BYTES + field.map_or(0, |_| ID_BYTES) + topic_bytes + length;
         let start = (at + length).checked_sub(LENGTH_BYTES + body_bytes)?;
@@ -297,7 +340,8 @@ mod tests {
 
     #[test]
     fn a_key_changes_the_topic_and_not_the_id() {
-        let keyed = head("topic: '{key}/{source}/{key}', key: {at: 1, bytes: 4}, id: {bytes: 1, scope: topic}");
+        let keyed =
+            head("topic: '{key}/{source}/{key}', key: {at: 1, bytes: 4}, id: {bytes: 1, scope: topic, reset: false}");
         let [(long, id, _), (short, same_id, _)] = [&b"1AAPL"[..], b"1F"].map(|payload| frame(&keyed, "::1", payload));
         assert_eq!((&*long, &*short, id), ("AAPL/::1/AAPL", "_/::1/_", same_id));
     }
@@ -305,7 +349,9 @@ mod tests {
     #[test]
     fn the_scope_decides_which_senders_and_keys_share_their_ids() {
         for (scope, id_count) in [("topic", 1), ("sender", 2), ("key", 3), ("sender_and_key", 6)] {
-            let head = head(&format!("topic: '{{key}}', key: {{at: 1, bytes: 1}}, id: {{bytes: 1, scope: {scope}}}"));
+            let head = head(&format!(
+                "topic: '{{key}}', key: {{at: 1, bytes: 1}}, id: {{bytes: 1, scope: {scope}, reset: false}}"
+            ));
             let ids = ["::1", "::2"].map(|from| [b"1A", b"1B", b"1C"].map(|payload| frame(&head, from, payload).1));
             assert_eq!(std::collections::BTreeSet::from_iter(ids.as_flattened()).len(), id_count, "{scope}");
         }
@@ -314,10 +360,46 @@ mod tests {
     #[test]
     fn a_heartbeat_is_no_copy_of_the_packet_that_it_announces() {
         let head = head("topic: feed, id: {bytes: 1, count: {at: 1, bytes: 2}}");
-        let ids = [&[7, 0, 0][..], &[7, 0, 2], &[7, 0, 2, 9], &[9, 255, 255], &[7]].map(|it| frame(&head, "::1", it).1);
+        let ids = [&[7, 0, 0][..], &[7, 0, 2], &[7, 0, 2], &[9, 255, 255], &[7]].map(|it| frame(&head, "::1", it).1);
         assert!(ids[0] != ids[1] && ids[1] == ids[2] && ids[4].is_none());
         frame(&head, "::1", &[10, 0, 1]);
         assert_eq!(head.feed.unwrap().review(0, crate::inputs::Stage::Ended).counts.missing, 1);
+    }
+
+    #[test]
+    fn the_bits_outside_a_bit_field_change_neither_the_id_nor_the_number() {
+        for format in ["auto", "little_endian", "off"] {
+            let head = head(&format!("topic: ccsds, id: {{at: 2, bytes: 2, bits: 14, sequence: {format}}}"));
+            let id = |from, field: u16| {
+                let field = if format == "little_endian" { field.to_le_bytes() } else { field.to_be_bytes() };
+                frame(&head, from, [[8, 1], field].as_flattened()).1
+            };
+            // The numbers wrap around, and 2 is lost. The lines have different flags.
+            let numbers = [16_381, 16_382, 16_383, 0, 1, 3];
+            let ids = numbers.map(|number| id("::1", number | number << 14));
+            assert_eq!(ids, numbers.map(|number| id("::2", number | 0xc000)), "{format}");
+            assert_eq!(std::collections::BTreeSet::from(ids).len(), numbers.len(), "{format}");
+            if let Some(feed) = &head.feed {
+                let review = feed.review(0, crate::inputs::Stage::Ended);
+                assert_eq!((review.gaps[0].first, review.counts.missing, review.counts.resets), (2, 1, 0), "{format}");
+            }
+        }
+    }
+
+    #[test]
+    fn rtcp_on_an_rtp_port_has_its_own_topic_and_no_id() {
+        let head =
+            head("topic: '{key}', key: {at: 8, bytes: 4, format: big_endian}, id: {at: 2, bytes: 2, scope: key}");
+        // A receiver report has the SSRC that it describes where RTP has its own (RFC 3550, section 6.4.2).
+        let report = [&[0x81, 201, 0, 7, 0, 0, 0, 9, 0, 0, 0, 5][..], &[0; 20]].concat();
+        for number in 0..40 {
+            // The marker bit and payload type 96 make 224, the first value above those of RTCP.
+            let (topic, id, _) = frame(&head, "::1", &[0x80, 224, 0, number, 0, 0, 0, number, 0, 0, 0, 5]);
+            assert_eq!((&*topic, id.is_some()), ("5", true));
+            assert_eq!(frame(&head, "::1", &report), ("rtcp".into(), None, Priority::Medium));
+        }
+        let counts = head.feed.unwrap().review(0, crate::inputs::Stage::Ended).counts;
+        assert_eq!(counts, eventstream_metrics::InputSequence::default());
     }
 
     #[test]

@@ -58,13 +58,7 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         config.listen.udp_port = guarded.config.listen.udp_port;
     }
     refit_defaults(&mut config, &guarded.config);
-    let mut diff = diff_reload(&guarded.config, &config);
-    if let Some(warning) = config.shard_order_warning(plane.run.plan.shards)
-        && [&guarded.config, &config].iter().all(|config| config.layout.shards == eventstream_config::Layout::AUTO)
-    {
-        tracing::warn!(target: LOG_TARGET, "{warning}");
-        diff.restart.push("layout.shards".into());
-    }
+    let diff = diff_reload(&guarded.config, &config);
     // The `batch` section is not reloadable, so topics without their own window settings keep the defaults from
     // startup.
     let config = Config { batch: guarded.config.batch.clone(), ..config };

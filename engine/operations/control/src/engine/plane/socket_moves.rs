@@ -71,7 +71,7 @@ impl SocketMoves {
         let running = config.inputs.iter().filter(|input| !pipeline.inputs.down.contains(input));
         for input in running.filter(|input| input.takes_unicast(&config.inputs)) {
             let number = input.port();
-            let count = layout.count_for(input);
+            let count = layout.count_for(input, &config.inputs);
             let sockets = plane.run.descriptors.input_sockets(number);
             let Some(first) = sockets.first() else { continue };
             let has_new_rule = |retiring: &[u16]| retiring.contains(&number) || layout.is_by_address && count > 1;
@@ -88,7 +88,7 @@ impl SocketMoves {
         }
         moves.hold(pipeline, Held::Interim);
         for (port, input) in moves.0.iter_mut().zip(inputs) {
-            if port.sockets.len() > layout.count_for(input) {
+            if port.sockets.len() > layout.count_for(input, &config.inputs) {
                 pipeline.inputs.keep_first_socket(port.number);
             } else if let Err(error) = pipeline.inputs.add_sockets(config, input, Spread::Only(port.interim)) {
                 tracing::warn!(

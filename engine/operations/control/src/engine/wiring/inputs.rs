@@ -224,7 +224,7 @@ impl InputPorts {
     pub fn add_sockets(&mut self, config: &Config, input: &Input, rule: Spread) -> Result<(), String> {
         let options = udp_sockets::input_options(config, input);
         let sockets = self.descriptors.input_sockets(options.port);
-        let missing = sockets.len()..self.layout.count_for(input);
+        let missing = sockets.len()..self.layout.count_for(input, &config.inputs);
         let Some(first) = sockets.first() else { return Ok(()) };
         // This fails if the port has never had a second socket.
         let _ = first.spread(rule);

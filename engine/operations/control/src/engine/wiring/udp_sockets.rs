@@ -93,7 +93,7 @@ pub(crate) fn bind_input(
 ) -> Result<Vec<UdpSocket>, String> {
     let options = input_options(config, input);
     let inherited_count = descriptors.inherited_udp_count(Role::UdpInput, (options.address, options.port).into());
-    let count = inherited_count.unwrap_or(usize::MAX).clamp(1, layout.count_for(input));
+    let count = inherited_count.unwrap_or(usize::MAX).clamp(1, layout.count_for(input, &config.inputs));
     let rule = input_rule(layout, count);
     let sockets = descriptors.bind_spread_udp(Role::UdpInput, &options, count, rule)?;
     if inherited_count.is_none() {

@@ -124,10 +124,7 @@ fn pools_and_memory_limit_the_number_of_shards() {
 fn stages_share_an_l3_cache_and_give_idle_agents_no_core() {
     // The log takes a core of the first cache, which leaves it seven.
     let machine = machine("package:2 [numa(memory=64GB)] l3:4 core:8 pu:1");
-    let feed = "inputs: [{udp_port: 9, format: datagram, topic: t, id: {bytes: 8}}]";
     for (text, has_custom_handlers, queue_count, expected_cpus) in [
-        ("gap_tracking: {enabled: true}", false, 0, 1..=1),
-        (feed, false, 64, 1..=4),
         ("", true, 0, 1..=4),
         (FLOWS, true, 64, 8..=15),
         ("dispatchers: 4\nworkers: {transactional: 4}", false, 64, 8..=15),
@@ -142,6 +139,31 @@ fn stages_share_an_l3_cache_and_give_idle_agents_no_core() {
         let mut with_workers = threads(|agent| matches!(agent.role, Role::Worker(_)));
         assert_eq!(with_workers.all(|thread| thread.agents.len() == 1), has_custom_handlers, "{plan}");
     }
+}
+
+#[test]
+fn ids_keep_the_shards_and_the_lines_of_a_feed_share_one() {
+    let machine = Machine::flat(0..32);
+    let input = |port, topic, id| format!("{{udp_port: {port}, format: datagram, topic: {topic}, id: {id}}}");
+    let inputs = [
+        input(1, "alone", "{bytes: 8}"),
+        input(2, "lines", "payload"),
+        input(3, "lines", "payload"),
+        input(4, "fleet", "{bytes: 8, scope: sender}"),
+        input(5, "fleet", "{bytes: 8, scope: sender}"),
+    ];
+    let with_ids = config(&format!("gap_tracking: {{enabled: true}}\ninputs: [{}]", inputs.join(", ")));
+    let without = config(&format!("inputs: [{}]", input(1, "plain", "null")));
+    let [with_ids, without] = [with_ids, without].map(|mut config| {
+        Plan::choose_defaults(&mut config, &machine);
+        config
+    });
+    for nic in [Nic::default(), nic(8, 0)] {
+        let [shards, expected] = [&with_ids, &without].map(|it| Plan::derive(it, &machine, &nic).unwrap().shards);
+        assert!(shards == expected && shards > 1, "{shards} of {expected}");
+    }
+    let socket_count = |input| with_ids.socket_layout().count_for(input, &with_ids.inputs);
+    assert_eq!(Vec::from_iter(with_ids.inputs.iter().map(socket_count)), [4, 1, 1, 4, 4]);
 }
 
 #[test]

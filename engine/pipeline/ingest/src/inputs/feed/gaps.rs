@@ -16,7 +16,7 @@ use eventstream_metrics::InputSequence;
 use serde::{Deserialize, Serialize};
 
 use super::holes::Hole;
-use super::path::{Path, PathLoss};
+use super::path::PathLoss;
 use super::position::{Position, after_jump, next_generation};
 use super::resets::REORDER_MAX;
 use super::{Feed, NOTES_MAX, Note, NoteKind, Stream};
@@ -240,7 +240,10 @@ impl Feed {
 
     fn evict_idle_senders(&self) {
         let evicts = self.paths.is_crowded() || self.streams.is_crowded();
-        self.paths.sweep(evicts, Path::clear);
+        self.paths.sweep(evicts, |path| {
+            path.clear();
+            self.rings.clear(&path.ring);
+        });
         // The entry's next owner starts a new session. By default, it has had no reset.
         let restart = |stream: &Stream| {
             let highest = stream.highest.load(Relaxed);

@@ -5,17 +5,13 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64};
-
-use xxhash_rust::xxh3::xxh3_64;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 
 use super::Message;
+use super::fingerprints::Ring;
 use super::position::{Position, session};
-use super::resets::{LAG_MAX, NEAR, REORDER_MAX};
+use super::resets::{LAG_MAX, REORDER_MAX};
 use super::window::Window;
-
-/// Number of positions at the start of a session to which only a reset returns from far away.
-pub(super) const FIRST_COUNT: usize = 8;
 
 /// The numbers that one sender on one input has skipped, whether or not another path has delivered them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,11 +30,8 @@ pub(super) struct Path {
     /// The same, or the position of the latest wrap-around.
     pub first: AtomicU64,
     pub highest: AtomicU64,
-    /// Hashes of the payloads from `first`, or zero if unset.
-    ///
-    /// After a short session, a reset moves the sequence number back only slightly. Comparing payload hashes
-    /// distinguishes such a reset from a duplicate.
-    pub fingerprints: [[AtomicU16; FIRST_COUNT]; 8],
+    /// The fingerprints of the latest payloads. The entry keeps their memory for later paths.
+    pub ring: Ring,
     /// Whether the path has kept up with its stream, or has carried most of it. Otherwise it may only resend parts.
     pub is_line: AtomicBool,
     /// The size of the last gap, if that is so long that it counts only if the numbers continue after it.
@@ -66,26 +59,7 @@ pub(super) struct Context {
     pub lap_start: Position,
 }
 
-pub(super) fn fingerprint(payload: &[u8]) -> u16 {
-    xxh3_64(payload) as u16 | 1
-}
-
 impl Path {
-    pub fn fingerprint_at(&self, position: Position) -> Option<&AtomicU16> {
-        self.fingerprints.as_flattened().get(usize::try_from(position.checked_sub(self.first.load(Relaxed))?).ok()?)
-    }
-
-    /// Returns the fingerprints that can still reveal a reset.
-    pub fn needed_fingerprints(&self) -> impl Iterator<Item = u16> {
-        let (all, highest) = (self.fingerprints.as_flattened(), self.highest.load(Relaxed));
-        let count = match highest.saturating_sub(self.first.load(Relaxed)) {
-            _ if highest == 0 => 0,
-            length if length > all.len() as u64 + NEAR => FIRST_COUNT,
-            _ => all.len(),
-        };
-        all[..count].iter().map(|known| known.load(Relaxed))
-    }
-
     #[inline]
     pub fn record(&self, message: &Message<'_>, span: Range<Position>, context: Context) {
         let highest = self.highest.load(Relaxed);
@@ -98,24 +72,16 @@ impl Path {
             if span.end > highest + 1 {
                 self.advance(message, highest + 1..span.start, context);
                 if highest < context.lap_start {
-                    self.restart_fingerprints(context.lap_start);
+                    self.first.store(context.lap_start, Relaxed);
                 }
                 self.highest.store(span.end - 1, Relaxed);
             }
         }
-        let known = self.fingerprint_at(span.start).filter(|known| !span.is_empty() && known.load(Relaxed) == 0);
-        known.inspect(|known| known.store(fingerprint(message.payload), Relaxed));
-    }
-
-    #[cold]
-    fn restart_fingerprints(&self, first: Position) {
-        self.fingerprints.as_flattened().iter().for_each(|fingerprint| fingerprint.store(0, Relaxed));
-        self.first.store(first, Relaxed);
     }
 
     #[cold]
     fn start(&self, span: Range<Position>) {
-        self.restart_fingerprints(span.start);
+        self.first.store(span.start, Relaxed);
         self.origin.store(span.start, Relaxed);
         self.highest.store(span.end - 1, Relaxed);
         self.unconfirmed.store(0, Relaxed);

@@ -23,6 +23,17 @@ pub(super) const fn offset(position: Position) -> u64 {
     position & ((1 << SESSION_SHIFT) - 1)
 }
 
+/// Returns the position that has the same id in the first session of its generation.
+pub(super) const fn without_jumps(position: Position) -> Position {
+    position & !((JUMP_MASK as u64) << SESSION_SHIFT)
+}
+
+/// Returns whether a stream that is at `position` may have recently been in the generation of the session `next`.
+pub(super) fn may_repeat(next: u64, position: Position) -> bool {
+    let [next, own] = [next, position].map(|it| u64::from(generation(it)));
+    next == 0 || own != 0 && (own + GENERATIONS - next) % GENERATIONS <= AHEAD_MAX
+}
+
 /// Returns the session that follows a jump after `position`. Like the next two functions, it sets only the session
 /// number. A sequence number must be added to make a valid position.
 pub(super) const fn after_jump(position: Position) -> u64 {

@@ -25,6 +25,7 @@ impl Feed {
             modulus: 1 << MODULUS_BITS_MAX,
             is_guessed: true,
             is_per_sender: false,
+            has_counts: false,
             has_subjects: true,
             reset: Some(false),
             is_replicated: false,

@@ -6,10 +6,12 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use eventstream_core::runtime::lock;
 
-use super::path::{FIRST_COUNT, Path, fingerprint};
+use super::path::Path;
 use super::position::{Position, offset, session};
 use super::{Feed, Message, Stream};
 
+/// Number of positions at the start of a session to which only a reset returns from far away.
+const FIRST_COUNT: u64 = 8;
 /// Two sequence numbers are considered close if they differ by no more than this.
 pub(super) const NEAR: u64 = 64;
 /// Maximum reordering distance. If a sender's sequence number jumps backward by more than this, it is treated as a
@@ -27,6 +29,8 @@ pub(super) enum Step {
     Start,
     /// The sender has returned to numbers that it may have used.
     Reset,
+    /// It has returned to a recent number with another payload. Only the [fingerprints](super::fingerprints) show this.
+    Reuse,
     /// The numbers continue elsewhere.
     Jump,
     /// The previous session continues, so only old messages have interrupted it.
@@ -100,9 +104,11 @@ impl Feed {
                 return Some(Step::Reset);
             }
             let is_young = own.saturating_sub(path.origin.load(Relaxed)) <= NEAR;
-            (position.saturating_sub(highest) > NEAR && has_previous).then_some(())?;
+            // In a small range, any number is likely to be near the end of the previous session.
+            let may_return = has_previous && self.rules.modulus > REORDER_MAX;
+            (position.saturating_sub(highest) > NEAR && may_return).then_some(())?;
             let old = self.nearest(previous, reduced);
-            if is_young && old.abs_diff(previous) <= NEAR {
+            if is_young && old.abs_diff(previous) <= NEAR && !self.is_reused(stream, path, old, message) {
                 return Some(Step::Straggler(old));
             }
             let ahead_max = if is_young { REORDER_MAX } else { 1 };
@@ -113,36 +119,32 @@ impl Feed {
         let old = self.nearest(own, reduced);
         let continues = old <= previous && old.abs_diff(own) <= NEAR.max(message.count);
         let is_old = continues || old.abs_diff(previous) < position.abs_diff(highest);
-        (is_old && !self.is_restart(path, old, message)).then_some(Step::Behind(old))
+        (is_old && !self.is_restart(path, old, message) && !self.is_reused(stream, path, old, message))
+            .then_some(Step::Behind(old))
     }
 
-    /// Returns whether a message indicates that its sender has restarted the sequence, as opposed to being late or a
-    /// duplicate.
+    /// Returns whether a message's number alone shows that its sender has restarted, even with the same payloads.
     fn is_restart(&self, path: &Path, position: Position, message: &Message<'_>) -> bool {
         let highest = path.highest.load(Relaxed);
         if position >= highest {
             return false;
         }
         let back = highest.saturating_sub(position + message.count.saturating_sub(1));
-        if back > REORDER_MAX.min(self.rules.modulus / 4) {
-            return true;
-        }
-        match path.fingerprint_at(position).map(|known| known.load(Relaxed)) {
-            Some(0) => false,
-            Some(_) if back > NEAR => position - path.first.load(Relaxed) < FIRST_COUNT as u64,
-            Some(known) => message.count > 0 && known != fingerprint(message.payload),
-            None => back > NEAR && position < path.origin.load(Relaxed),
-        }
+        let is_first = || {
+            position.wrapping_sub(path.first.load(Relaxed)) < FIRST_COUNT && self.has_delivered(path, position, message)
+        };
+        back > REORDER_MAX.min(self.rules.modulus / 4)
+            || back > NEAR && (position < path.origin.load(Relaxed) || is_first())
     }
 
     /// Returns whether a number is too far ahead for a gap. Ids that may not be sequence numbers also jump instead of
-    /// wrapping around, which would change them.
+    /// wrapping around with a long step, which would change them.
     #[inline]
     fn is_jump(&self, stream: &Stream, highest: Position, position: Position) -> bool {
         let step = position.saturating_sub(highest);
         let is_doubtful = || self.rules.is_guessed && stream.steadiness.load(Relaxed) <= 0;
         step > GAP_MAX.min(self.rules.modulus / 4)
-            || step > 1 && is_doubtful() && self.lap(position) != self.lap(highest)
+            || step > NEAR && is_doubtful() && self.lap(position) != self.lap(highest)
     }
 
     /// Returns whether a message has numbers that its path or its stream has skipped. One among the gaps that the

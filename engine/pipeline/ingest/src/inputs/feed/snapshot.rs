@@ -6,6 +6,7 @@ use eventstream_config::SequenceFormat;
 use eventstream_core::runtime::lock;
 use serde::{Deserialize, Serialize};
 
+use super::fingerprints::SavedBlock;
 use super::gaps::OpenGap;
 use super::holes::Hole;
 use super::position::offset;
@@ -50,6 +51,7 @@ struct SavedStream {
     highest: Position,
     previous: Position,
     gap_end: Position,
+    era: u32,
     is_sequential: bool,
     steadiness: Option<i16>,
     is_shared: bool,
@@ -62,6 +64,9 @@ struct SavedPath {
     origin: Option<Position>,
     first: Position,
     highest: Position,
+    blocks: Vec<SavedBlock>,
+    /// Only older releases write these, instead of `blocks`.
+    #[serde(skip_serializing)]
     fingerprints: Vec<u32>,
     is_line: bool,
 }
@@ -83,6 +88,7 @@ impl Feed {
             highest: stream.highest.load(Relaxed),
             previous: stream.previous.load(Relaxed),
             gap_end: stream.gap_end.load(Relaxed),
+            era: stream.era.load(Relaxed),
             is_sequential: stream.is_sequential.load(Relaxed),
             steadiness: (stream.highest.load(Relaxed) != 0).then(|| stream.steadiness.load(Relaxed)),
             is_shared: stream.is_shared.load(Relaxed),
@@ -92,7 +98,8 @@ impl Feed {
             origin: Some(path.origin.load(Relaxed)).filter(|origin| *origin != 0),
             first: path.first.load(Relaxed),
             highest: path.highest.load(Relaxed),
-            fingerprints: path.needed_fingerprints().map(u32::from).collect(),
+            blocks: self.save_fingerprints(path),
+            fingerprints: Vec::new(),
             is_line: path.is_line.load(Relaxed),
         };
         let (streams, paths) = (self.streams.save(stream), self.paths.save(path));
@@ -122,6 +129,7 @@ impl Feed {
             stream.is_shared.store(saved.is_shared, Relaxed);
             stream.has_copies.store(saved.has_copies, Relaxed);
             stream.gap_end.store(saved.gap_end, Relaxed);
+            stream.era.store(saved.era, Relaxed);
             stream.is_sequential.store(saved.is_sequential, Relaxed);
             let assumed = if saved.is_sequential { STEADINESS_MAX } else { 0 };
             stream.steadiness.store(saved.steadiness.unwrap_or(assumed), Relaxed);
@@ -130,8 +138,7 @@ impl Feed {
             path.origin.store(saved.origin.unwrap_or(saved.first), Relaxed);
             path.first.store(saved.first, Relaxed);
             path.highest.store(saved.highest, Relaxed);
-            let fingerprints = path.fingerprints.as_flattened().iter().zip(&saved.fingerprints);
-            fingerprints.for_each(|(known, saved)| known.store(*saved as u16, Relaxed));
+            self.restore_fingerprints(path, &saved.blocks, &saved.fingerprints);
             path.is_line.store(saved.is_line, Relaxed);
         });
         snapshot.holes.iter().for_each(|hole| lock(&self.holes).add(hole.clone()));

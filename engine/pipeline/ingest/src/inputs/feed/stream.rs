@@ -1,16 +1,16 @@
 //! The state of one sequence of numbers, and the evidence that its ids are a sequence at all.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicI16, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicI16, AtomicU32, AtomicU64};
 
-use super::resets::LAG_MAX;
+use super::resets::{LAG_MAX, Step};
 
 pub(super) const STEADINESS_MAX: i16 = 16;
 /// The steadiness from which a reset changes the ids by default. Other ids are sometimes consecutive by chance.
 const STEADINESS_MIN: i16 = 2;
 /// The steadiness after a jump to unrelated numbers, which is usual for ids that only end with a counter.
 const STEADINESS_AFTER_JUMP: i16 = -1024;
-/// A longer gap ends a run of numbers that is not steady. Those of timestamps have many.
+/// A longer gap reduces the steadiness, and ends a run of numbers that is not steady. Timestamps have many such gaps.
 const SHORT_GAP_MAX: u64 = 8;
 
 #[derive(Debug, Default)]
@@ -23,9 +23,11 @@ pub(super) struct Stream {
     pub gap_end: AtomicU64,
     /// The [holes](super::holes) have all gaps before this position. It is 0 if they have all.
     pub unreviewed_from: AtomicU64,
+    /// The number of times that resets have used up the session numbers. It keeps the ids apart when those repeat.
+    pub era: AtomicU32,
     /// Whether two consecutive sequence numbers have been received in this run of numbers.
     pub is_sequential: AtomicBool,
-    /// The recent consecutive numbers, minus the gaps.
+    /// The recent consecutive numbers, minus the longer gaps.
     pub steadiness: AtomicI16,
     /// Whether it has had several paths.
     pub is_shared: AtomicBool,
@@ -36,6 +38,11 @@ pub(super) struct Stream {
 impl Stream {
     pub fn is_steady(&self) -> bool {
         self.steadiness.load(Relaxed) >= STEADINESS_MIN
+    }
+
+    /// Returns false if the ids have jumped to unrelated numbers, and have not been consecutive since.
+    pub fn may_be_counter(&self) -> bool {
+        self.is_sequential.load(Relaxed) || self.steadiness.load(Relaxed) >= 0
     }
 
     /// Returns whether each path should have all numbers. Behind a load balancer, each has only its share.
@@ -52,18 +59,26 @@ impl Stream {
     }
 
     pub fn note_gap(&self, length: u64) {
+        if length <= SHORT_GAP_MAX {
+            return;
+        }
         let before = self.steadiness.load(Relaxed);
         let steadiness = if length > LAG_MAX { STEADINESS_AFTER_JUMP } else { before - i16::from(before > 0) };
         self.steadiness.store(steadiness, Relaxed);
-        if steadiness <= 0 && length > SHORT_GAP_MAX {
+        if steadiness <= 0 {
             self.is_sequential.store(false, Relaxed);
         }
     }
 
-    /// Notes the start of a session, whose numbers may be those of an earlier one if it `is_restart`.
-    pub fn note_session(&self, is_restart: bool) {
+    /// Notes the `step` that starts a session.
+    pub fn note_session(&self, step: Step) {
         let before = self.steadiness.load(Relaxed);
-        self.steadiness.store(if is_restart { before.min(before / 2) } else { STEADINESS_AFTER_JUMP }, Relaxed);
+        let steadiness = match step {
+            Step::Reset => before.min(before / 2),
+            Step::Reuse => before.max(0) / 2,
+            _ => STEADINESS_AFTER_JUMP,
+        };
+        self.steadiness.store(steadiness, Relaxed);
         self.is_sequential.store(false, Relaxed);
     }
 
@@ -73,5 +88,6 @@ impl Stream {
         [&self.previous, &self.gap_end, &self.unreviewed_from].iter().for_each(|position| position.store(0, Relaxed));
         [&self.is_sequential, &self.is_shared, &self.has_copies].iter().for_each(|flag| flag.store(false, Relaxed));
         self.steadiness.store(0, Relaxed);
+        self.era.store(0, Relaxed);
     }
 }

@@ -11,6 +11,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::gaps::{GRACE_NS, SWEEP_NS};
 use super::*;
 
+mod reuse;
+
 const A: u64 = 1;
 const B: u64 = 2;
 
@@ -60,6 +62,13 @@ impl Receiver {
         let ids: Vec<u64> =
             numbers.into_iter().map(|number| self.observe(input, 1, number, payload).unwrap()).collect();
         ids.into_iter().filter(|id| self.ids.insert(*id)).count()
+    }
+
+    /// Replaces the feed with one that continues it, as a takeover does.
+    fn take_over(&mut self) {
+        let next = Feed::with_rules(self.feed.rules);
+        next.restore(&checked_line::decode(checked_line::encode(&self.feed.snapshot()).as_bytes()).unwrap());
+        self.feed = next;
     }
 
     /// Returns the counts of gaps, missing messages and resets.
@@ -251,9 +260,7 @@ fn a_retransmission_is_no_reset_even_after_a_restart() {
     let mut receiver = Receiver::new(4, "");
     receiver.send(A, "", (1..100_000).filter(|number| !(500..510).contains(number)));
     assert_eq!(receiver.finish(), [1, 10, 0]);
-    let restored = Receiver::new(4, "").feed;
-    restored.restore(&checked_line::decode(checked_line::encode(&receiver.feed.snapshot()).as_bytes()).unwrap());
-    receiver.feed = restored;
+    receiver.take_over();
     assert_eq!([A, B, A].map(|input| receiver.send(input, "", 500..510)), [10, 0, 0]);
     assert_eq!(receiver.send(A, "", 99_990..100_010), 10);
     assert_eq!(receiver.losses(), (Vec::new(), [0, 0]));
