@@ -18,8 +18,7 @@ listen:
   # auto | an IPv4 or IPv6 address
   udp_address: auto
 
-  # UDP port, used by both XDP and the kernel socket. `auto` means 8082. Without users, a number also opens the port to
-  # other hosts: see udp.allow.
+  # UDP port, used by both XDP and the kernel socket. `auto` means 8082. udp.allow decides who may send.
   # auto | 0..=65535 (port, 0: any free port)
   udp_port: auto
 
@@ -111,10 +110,9 @@ xdp:
 # datagrams if XDP is off.
 udp:
   # Networks that may send to listen.udp_port, through either XDP or the kernel socket. They can publish to any topic.
-  # `auto` means loopback only. Without users, it means `all` if you set listen.udp_port, or if the engine starts
-  # without inputs and you set xdp.interface or listen.udp_address. A list admits local senders only if it includes
-  # 127.0.0.0/8 or ::1. Other datagrams are dropped and counted as `source_refused`. This list and those under `inputs`
-  # can have 1024 entries in total.
+  # `auto` means loopback only, or `all` while the option --iface is given and there are no users or inputs. A list
+  # admits local senders only if it includes 127.0.0.0/8 or ::1. Other datagrams are dropped and counted as
+  # `source_refused`. This list and those under `inputs` can have 1024 entries in total.
   # Can be reloaded.
   # auto | none | all | a list of up to 1024 networks, each a string
   allow: auto
@@ -274,11 +272,12 @@ access:
   # null | an absolute path
   users_file: null
 
-  # Whether unauthenticated clients have full access. null: without a users_file, any local account may publish, but
-  # stored events can be read only by root, the engine's user and its bridges, and members of the engine's group or of
-  # eventstream-readers. Other hosts get only metrics and health. true: any client may publish and read, but the admin
-  # port shows other hosts event data only with a users_file. false: like null, but without a users_file, the engine
-  # refuses to listen beyond loopback.
+  # Whether an engine without a users_file gives every client full access. null: any local account may publish over TCP,
+  # but only root, the engine's user and its bridges, and members of the engine's group or of eventstream-readers may
+  # read events or use the gateway's `serve`. Other hosts get only totals and health. true: any client may publish and
+  # read, but the admin port still shows other hosts no event data. With a users_file, true has no effect, and fails
+  # `eventstream check`. false: like null, but the engine refuses to listen beyond loopback without a users_file, and
+  # ignores the user `anonymous` with one.
   # null | true | false
   allow_anonymous: null
 
@@ -429,36 +428,36 @@ spill:
 
 # Deduplication by event id. Events without an id are never duplicates.
 dedup:
-  # How long an id is remembered. If the table fills up, ids are forgotten sooner, and the gauge effective_window_ns
-  # shows the actual time.
+  # How long an id is remembered. It is forgotten at most an eighth of this time later.
   # 1..=86400000 (ms)
   window_ms: 60000
 
-  # Number of ids that the table holds. To cover the whole window, it must be at least the rate of new ids times the
-  # window. The defaults cover about 17,000 ids per second.
-  # a power of two in 1024..=268435456 (ids)
-  capacity: 1048576
+  # Maximum number of ids that follow no counter, such as UUIDs, and separately of producers that count. By default, the
+  # former may take a quarter of the memory. At the limit, the oldest ids are forgotten early.
+  # null | 1024..=4294967295 (ids)
+  capacity: null
 
   # Classes whose events are deduplicated. A topic's own `dedup` setting takes precedence.
   # a list of up to 3 classes, each realtime | transactional | batch
   classes: [transactional, batch]
 
-  # Scope in which a client's event ids must be unique. topic, or null: within each topic. global: across all topics, so
-  # that one user can suppress another's events. Inputs have their own scope.
+  # Scope in which a client's event ids must be unique. topic, or null: for each user and topic. global: across all of
+  # them, so that one user can suppress another's events. Inputs have their own scope.
   # null | global | topic
   scope: null
 
 # Counts missing, late and repeated sequence numbers, for event ids that consist of an 8-byte producer number and an
 # 8-byte sequence number.
 gap_tracking:
-  # Whether to track gaps. It slows down the dispatcher, and turns off the default shards. A producer counts only after
-  # consecutive numbers, so other ids report no loss. See docs/feeds.md.
+  # Whether ids are a producer's number and a counter. The engine then reports gaps, and recognizes a UDP device that
+  # has rebooted. Ids that are no counters report no loss. See docs/feeds.md.
   # true | false
   enabled: false
 
-  # Maximum number of producers to track. Beyond it, the engine forgets those that have been silent for a minute or two.
-  # a power of two in 64..=1048576 (producers)
-  producers: 4096
+  # Maximum number of producers to track. By default, they may take a sixteenth of the memory. At the limit, the engine
+  # forgets those that have been silent longest.
+  # null | 64..=4294967295 (producers)
+  producers: null
 
 # The dead letter queue. Failed events and shed events have separate limits, so that a flood of one kind cannot evict
 # the other. At a limit, the engine evicts the oldest dead letters and counts them.
@@ -690,8 +689,8 @@ layout:
   mode: auto
 
   # Number of threads that each run the whole pipeline for their own NIC queues or sockets. `auto` makes as many as the
-  # sources, cores and memory allow, but keeps one dispatcher with gap_tracking, inputs with ids, or an application's
-  # handlers. Dedicated or explicit mode, and added dispatchers or workers, exclude shards.
+  # sources, cores and memory allow, but keeps one dispatcher with an application's handlers. Dedicated or explicit
+  # mode, and added dispatchers or workers, exclude shards.
   # auto | 1..=16 (shards)
   shards: auto
 

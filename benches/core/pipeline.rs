@@ -7,7 +7,7 @@ use eventstream_config::Config;
 use eventstream_control::topology::Machine;
 use eventstream_core::acks::{AckSender, AckStatus};
 use eventstream_core::dead_letter::{ByteRing, DeadLetterAgent, DeadLetterSender, ShedBudget};
-use eventstream_core::dedup::{Claimer, DedupConfig, DedupTable};
+use eventstream_core::dedup::{Claimer, DedupConfig, DedupTable, Scope};
 use eventstream_core::frame::{Class, Limits, Parser, Priority, Transport};
 use eventstream_core::memory::{FramePool, Frames, PoolSpec, Region};
 use eventstream_core::queue::{mpsc, spsc};
@@ -32,8 +32,6 @@ use crate::traffic::{FRAME_PORT, INPUT_PORT, SEED, Traffic};
 
 /// Interval between housekeeping calls. Matches the engine's runner.
 const HOUSEKEEPING_NS: Nanos = 1_000_000;
-/// Capacity of the deduplication table. The benchmark generates far fewer ids than this in one deduplication window.
-const IDS: usize = 1 << 20;
 const WINDOW_NS: Nanos = 10_000_000;
 
 const TURN_NS: Nanos = 30_000;
@@ -107,8 +105,8 @@ impl Pipeline {
             clock,
             time,
         };
-        let mut claimers = claimers(&traffic, count);
-        let shard = |pools| Shard::new(traffic, threads, common.clone(), pools, claimers.pop());
+        let claimer = traffic.has_ids.then(claimer);
+        let shard = |pools| Shard::new(traffic, threads, common.clone(), pools, claimer.clone());
         let mut shards = Vec::from_iter(pools.into_iter().map(shard));
         let workers = if threads == Threads::Stages { std::mem::take(&mut shards[0].workers) } else { Vec::new() };
         Self { shards, workers }
@@ -373,12 +371,7 @@ fn entries(traffic: &Traffic) -> Vec<TopicEntry> {
     (0..traffic.topics).map(entry).collect()
 }
 
-/// Returns a handle to the deduplication table for each shard, if the events have ids. As by default, only one class
-/// deduplicates.
-fn claimers(traffic: &Traffic, shards: usize) -> Vec<Claimer> {
-    if !traffic.has_ids {
-        return Vec::new();
-    }
-    let config = DedupConfig { capacity: IDS, window_ns: WINDOW_NS, claimers: shards };
-    DedupTable::new(config).expect("failed to allocate the deduplication table").1
+/// Returns the table that the shards share. As by default, only one class deduplicates.
+fn claimer() -> Claimer {
+    Claimer { table: DedupTable::new(DedupConfig::unlimited(WINDOW_NS)), scope: Scope::Global }
 }

@@ -8,11 +8,12 @@
 //! In the cases without expiry, the tables start at the same size and grow with each round. Memory use is the heap size
 //! after the table has been filled.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Instant;
 
-use eventstream_core::dedup::{Claim, ClaimToken, Claimer, DedupConfig, DedupTable, EventId};
+use eventstream_core::dedup::{Claim, ClaimToken, DedupConfig, DedupTable, Delivery, EventId, IdKey};
 
 use crate::case::{Case, Comparison, Fact, Made, Round, Scale};
 use crate::ids::{BATCH, Batch, Plan, Stream};
@@ -24,6 +25,7 @@ use crate::transfer::wait_until;
 const BYTES_PER_ID: u64 = 500;
 /// Deduplication window. With 10 million ids, it corresponds to about 170,000 events per second.
 const WINDOW_NS: u64 = 60_000_000_000;
+const UPKEEP_INTERVAL_NS: u64 = 100_000_000;
 const NAMES: &[&str] = &["ours", "scc", "ours, one by one"];
 const NAMES_NO_EXPIRY: &[&str] = &["ours without expiry", "scc", "ours with expiry"];
 /// Position of the baseline map in the lists of candidate names. `LAST` is the position of the second variant of our
@@ -40,49 +42,58 @@ pub trait Claims: Send {
 }
 
 struct Ours {
-    claimer: Claimer,
+    table: Arc<DedupTable>,
+    keys: Vec<IdKey>,
     tokens: Vec<ClaimToken>,
     single: bool,
+    /// The time of the next upkeep, which the first thread does as part of its work.
+    upkeep_ns: u64,
 }
 
 impl Ours {
-    /// Creates a table for `ids` ids and returns one handle per thread. The table keeps ids 1/64 longer than the window
-    /// to tolerate clock skew, so it needs that much extra capacity, plus a margin.
-    fn handles(plan: Plan, ids: u64, window_ns: u64, single: bool) -> Vec<Self> {
-        let capacity = (ids + ids / 32) as usize + 4 * BATCH;
-        let config = DedupConfig { capacity, window_ns, claimers: plan.threads as usize };
-        let (_, claimers) = DedupTable::new(config).expect("the table size should be within the limits");
-        let end = |claimer| Self { claimer, tokens: Vec::with_capacity(BATCH), single };
-        claimers.into_iter().map(end).collect()
+    /// Creates a table, and returns one handle per thread.
+    fn handles(plan: Plan, window_ns: u64, single: bool) -> Vec<Self> {
+        let table = DedupTable::new(DedupConfig::unlimited(window_ns));
+        let upkeep_times = (0..plan.threads).map(|thread| if thread == 0 { 0 } else { u64::MAX });
+        upkeep_times
+            .map(|upkeep_ns| Self {
+                table: table.clone(),
+                keys: Vec::new(),
+                tokens: Vec::with_capacity(BATCH),
+                single,
+                upkeep_ns,
+            })
+            .collect()
     }
 }
 
 impl Claims for Ours {
     #[inline]
     fn claim(&mut self, ids: &[EventId], now_ns: u64) -> u64 {
-        let mut won = 0;
-        if self.single {
-            for id in ids {
-                if let Claim::Won(token) = self.claimer.claim(*id, now_ns) {
-                    self.claimer.finish(token);
-                    won += 1;
-                }
-            }
-            return won;
+        let Self { table, keys, tokens, .. } = self;
+        if now_ns >= self.upkeep_ns {
+            self.upkeep_ns = now_ns + UPKEEP_INTERVAL_NS;
+            table.maintain(now_ns);
         }
-        let tokens = &mut self.tokens;
-        self.claimer.claim_each((0..).zip(ids.iter().copied()), now_ns, |_, claim| {
+        keys.clear();
+        keys.extend(ids.iter().map(|id| IdKey::global(id.0)));
+        let mut keep = |claim| {
             if let Claim::Won(token) = claim {
                 tokens.push(token);
             }
-        });
-        won += tokens.len() as u64;
-        tokens.drain(..).for_each(|token| self.claimer.finish(token));
+        };
+        if self.single {
+            keys.iter().for_each(|key| keep(table.claim(*key, Delivery::Other, now_ns)));
+        } else {
+            table.claim_each(keys, |_| Delivery::Other, now_ns, |_, claim| keep(claim));
+        }
+        let won = tokens.len() as u64;
+        tokens.drain(..).for_each(|token| table.finish(token));
         won
     }
 
     fn check(&self) {
-        let stats = self.claimer.table().stats();
+        let stats = self.table.ids().stats();
         assert_eq!((stats.evicted_early, stats.unremembered), (0, 0), "ids were evicted before the window expired");
     }
 }
@@ -191,7 +202,7 @@ pub fn cases(scale: Scale) -> Vec<Case> {
 
 fn expiring(plan: Plan, each: usize, names: [&'static str; 2]) -> Case {
     let make = move || {
-        let ours = |single| candidate(plan, each, || Ours::handles(plan, plan.remembered, plan.window_ns, single));
+        let ours = |single| candidate(plan, each, || Ours::handles(plan, plan.window_ns, single));
         // Report memory only for the batched variant.
         let single = Made { facts: Vec::new(), ..ours(true) };
         let window = Some(plan.window_ns);
@@ -205,14 +216,8 @@ fn expiring(plan: Plan, each: usize, names: [&'static str; 2]) -> Case {
 
 fn growing(plan: Plan, each: usize, growth: u64, names: [&'static str; 2]) -> Case {
     let make = move || {
-        let capacity = plan.remembered + growth;
-        let ours = |capacity, window_ns| candidate(plan, each, || Ours::handles(plan, capacity, window_ns, false));
-        let made = [
-            ours(capacity, 100 * plan.window_ns),
-            map(plan, each, capacity, None),
-            // Match the average load factor of the table without expiry, because fuller buckets have more collisions.
-            ours(plan.remembered * capacity / (plan.remembered + growth / 2), plan.window_ns),
-        ];
+        let ours = |window_ns| candidate(plan, each, || Ours::handles(plan, window_ns, false));
+        let made = [ours(100 * plan.window_ns), map(plan, each, plan.remembered + growth, None), ours(plan.window_ns)];
         // Omit memory use, which is not meaningful for tables with spare capacity.
         made.into_iter().map(|made| Made { facts: Vec::new(), ..made }).collect()
     };

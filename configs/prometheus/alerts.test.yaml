@@ -674,6 +674,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'eventstream_condition{condition="producers_untracked", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="producers_untracked", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamProducersUntracked", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'eventstream_condition{condition="broadcast_file_missing", instance="bad"}', values: '1x5'}
       - {series: 'eventstream_condition{condition="broadcast_file_missing", instance="good"}', values: '0 1x5'}
     promql_expr_test:
@@ -950,6 +959,15 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 5m
         exp_samples: [{labels: '{alertname="EventStreamRemoteClientsRefused", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'eventstream_condition{condition="allow_anonymous_ignored", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="allow_anonymous_ignored", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamAllowAnonymousIgnored", instance="bad"}', value: 1}]
 
   - interval: 1m
     input_series:

@@ -422,7 +422,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The deduplication table is too small for its window."
-          description: "Raise dedup.capacity, which a memory limit lowers unless you set it, or shorten dedup.window_ms. `eventstream status` shows the details."
+          description: "Remove dedup.capacity, add memory, shorten dedup.window_ms, or let the ids count for each producer. `eventstream status` shows the details."
 
       - alert: EventStreamHandlerSlow
         expr: eventstream_condition{condition="handler_slow"} == 1
@@ -567,6 +567,14 @@ groups:
         annotations:
           summary: "Sender NAME is losing messages that another path delivers."
           description: "Repair this line before the other one fails. `eventstream senders` shows the loss of each. `eventstream status` shows the details."
+
+      - alert: EventStreamProducersUntracked
+        expr: eventstream_condition{condition="producers_untracked"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Too many producers to track their gaps."
+          description: "Remove gap_tracking.producers, or add memory. `eventstream status` shows the details."
 
       - alert: EventStreamBroadcastFileMissing
         expr: eventstream_condition{condition="broadcast_file_missing"} == 1
@@ -815,6 +823,14 @@ groups:
         annotations:
           summary: "NAME is not on loopback, but other hosts get only metrics and health, because there are no users."
           description: "Set access.users_file, or require client certificates. To admit every host, set `access.allow_anonymous: true`. `eventstream status` shows the details."
+
+      - alert: EventStreamAllowAnonymousIgnored
+        expr: eventstream_condition{condition="allow_anonymous_ignored"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "access.allow_anonymous has no effect, because there are users."
+          description: "Remove the key. Give each client a token, or add the user `anonymous`. See docs/access.md#users. `eventstream status` shows the details."
 
       - alert: EventStreamXdpNotStarted
         expr: eventstream_condition{condition="xdp_not_started"} == 1

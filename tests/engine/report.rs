@@ -35,16 +35,20 @@ fn a_full_dedup_table_reports_its_effective_window() {
     );
     for number in 0..IDS {
         let mut bytes = Vec::new();
-        let id = Some(u128::from(number).to_be_bytes());
+        let id = Some(u128::from(!number).to_be_bytes());
         encode(&mut bytes, &FrameHeader { id, ..FrameHeader::new(Priority::Medium) }, b"t", b"");
         client.write_all(&bytes).unwrap();
     }
     wait_for(&control, "all events", |control| control.ledger().events.processed.transactional == IDS);
+    wait_for(&control, "the eviction", |control| control.report().dedup.unwrap().evicted_early > 0);
     let report = engine.drain();
     assert!(report.ledger.balanced, "{:?}", report.ledger.imbalances);
     let dedup = report.dedup.unwrap();
     assert!(dedup.effective_window_ns < dedup.window_ns, "{dedup:?}");
-    assert!(dedup.evicted_early >= IDS - 2 * dedup.capacity && dedup.occupied <= dedup.capacity, "{dedup:?}");
+    assert!(
+        dedup.evicted_early + dedup.unremembered >= IDS - 2 * dedup.capacity && dedup.occupied <= dedup.capacity,
+        "{dedup:?}"
+    );
     let (json, text) = (serde_json::to_value(&report).unwrap(), prometheus(&report));
     assert_eq!(json["dedup"]["effective_window_ns"], dedup.effective_window_ns);
     assert!(text.contains(&format!("eventstream_dedup_effective_window_ns {}\n", dedup.effective_window_ns)), "{text}");

@@ -13,7 +13,7 @@ use eventstream_tests::ports::free_ports;
 
 /// Number of source ports. One of four sockets gets none of them once in 25 million runs.
 const FLOWS: usize = 64;
-const CAPACITY: u64 = 8192;
+const ID_COUNT: u64 = 7000;
 const IDS_PER_DATAGRAM: usize = 64;
 
 fn frames(ids: &[u64]) -> Vec<u8> {
@@ -35,11 +35,11 @@ fn an_id_is_stored_once_and_in_order_whichever_shards_receive_it() {
     let (dir, sockets) = (DataDir::new(), [(); FLOWS].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap()));
     let config = |shards: u32| {
         let sources = "udp: {sockets: 4}\ntcp: {agents: 3}";
-        format!("{}layout: {{shards: {shards}}}\n{sources}\ndedup: {{capacity: {CAPACITY}}}\n", dir.storage(""))
+        format!("{}layout: {{shards: {shards}}}\n{sources}\n", dir.storage(""))
     };
     let start =
         |shards| Setup::default().taking_over(&dir.path().with_extension("sock")).config(&config(shards)).start();
-    let (engine, ids) = (start(4), Vec::from_iter(0..CAPACITY * 9 / 10));
+    let (engine, ids) = (start(4), Vec::from_iter(0..ID_COUNT));
     // Half of the ids fit in a socket buffer of the kernel's default size.
     ids.chunks(ids.len() / 2).for_each(|ids| send(&engine, &sockets[..1], ids));
     send(&engine, &sockets, &ids);

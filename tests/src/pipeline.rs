@@ -12,7 +12,7 @@ use eventstream_core::acks::{AckSender, AckStatus};
 use eventstream_core::dead_letter::{
     ByteRing, DeadLetter, DeadLetterAgent, DeadLetterGauges, DeadLetterSender, ShedBudget,
 };
-use eventstream_core::dedup::{Claimer, DedupConfig, DedupTable};
+use eventstream_core::dedup::{Claimer, DedupConfig, DedupTable, Scope};
 use eventstream_core::frame::{Class, FrameHeader, Limits, Parser, Priority, Transport, encode};
 use eventstream_core::memory::{Event, FramePool, Frames, PoolGauges, PoolSpec, Region};
 use eventstream_core::overload::{BacklogGauges, ShedNote, shed_notes};
@@ -25,7 +25,6 @@ use eventstream_dispatch::{
     BacklogSpec, Dispatcher, DispatcherSpec, Link, LinkSpec, SharedBacklog, SourceAccount, SpillPool, TopicEntry,
     TopicTableCell, UnlistedTopics, WindowLimits,
 };
-use eventstream_ingest::inputs::Feed;
 use eventstream_ingest::{IngestAgent, Intake, IntakeSpec};
 use eventstream_metrics::{Counter, CounterBlock, Ledger, Processed, Totals};
 use eventstream_worker::{Output, RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker, WorkerSpec};
@@ -78,7 +77,7 @@ pub struct PipelineSpec {
     pub unnamed_window: Option<WindowLimits>,
     /// Whether high and critical events are transactional, as with a data directory.
     pub stores_priorities: bool,
-    pub gaps: Option<Arc<Feed>>,
+    pub gaps: Option<Claimer>,
     pub shed_bytes_per_s: u64,
     pub failed_bytes: usize,
     pub shed_bytes: usize,
@@ -276,11 +275,7 @@ impl Maker<'_> {
             dead_letters: self.dead_letter_sender(),
             acks: AckSender::none(),
             dedup: self.spec.dedup,
-            gaps: self
-                .spec
-                .gaps
-                .clone()
-                .map(|feed| Box::new(move |id, from: &_, payload: &_| feed.observe_frame(id, from, payload)) as _),
+            gaps: self.spec.gaps.clone(),
             accounts,
             clock: self.clock.clone(),
         };
@@ -376,7 +371,7 @@ impl Pipeline {
 
         let (mut links, mut workers) = (Vec::new(), Vec::new());
         let mut retries = retries.into_iter();
-        let mut claimers = claimers(spec).into_iter();
+        let claimer = claimer(spec);
         for class in Class::ALL {
             for index in 0..spec.workers[class as usize] {
                 let (producer, ring) = spsc::ring(spec.spsc_depth);
@@ -387,7 +382,7 @@ impl Pipeline {
                 links.push(Link::new(link, &maker.frames));
                 let retries = if class == Class::Realtime { None } else { retries.next().map(|(_, pool)| pool) };
                 let windows = if class == Class::Batch { windows.next() } else { None };
-                let (handler, claimer) = (handlers(class, index), claimers.next());
+                let (handler, claimer) = (handlers(class, index), claimer.clone());
                 let parts = WorkerParts { handler, ring, claimer, retries, windows };
                 workers.push((format!("{class}-{index}"), class, parts));
             }
@@ -537,13 +532,8 @@ impl Pipeline {
     }
 }
 
-/// Returns each worker's handle to the deduplication table, in worker order. Returns no handles if deduplication is
-/// off.
-fn claimers(spec: &PipelineSpec) -> Vec<Claimer> {
+/// Returns the workers' table, unless deduplication is off.
+fn claimer(spec: &PipelineSpec) -> Option<Claimer> {
     let asked = spec.dedup.contains(&true) || spec.topics.iter().any(|topic| topic.dedup);
-    if !asked {
-        return Vec::new();
-    }
-    let config = DedupConfig { capacity: 1 << 14, window_ns: 60_000_000_000, claimers: spec.workers.iter().sum() };
-    DedupTable::new(config).expect("sizes within bounds").1
+    asked.then(|| Claimer { table: DedupTable::new(DedupConfig::unlimited(60_000_000_000)), scope: Scope::Global })
 }

@@ -15,7 +15,7 @@ use eventstream_tests::publisher::{DUPLICATE, DURABLE};
 use eventstream_tests::skipped;
 use serde_json::Value;
 
-use super::nodes::{Cluster, MANY_IDS, outcome};
+use super::nodes::{Cluster, LONG_WINDOW, outcome};
 use super::recovery::publish;
 
 /// Ids that occur nowhere else in a segment.
@@ -49,7 +49,7 @@ fn failure(status: &Value) -> &str {
 
 #[test]
 fn corruption_is_found_and_repaired_while_nodes_run_and_when_they_start() {
-    let mut cluster = Cluster::with(3, MANY_IDS);
+    let mut cluster = Cluster::with(3, LONG_WINDOW);
     (0..10).for_each(|round| _ = publish(cluster.engine(0), FIRST + 10 * round..FIRST + 10 * round + 10));
     let ids: Vec<u64> = (FIRST..FIRST + 100).collect();
     cluster.wait_for_all(&ids);
@@ -226,7 +226,7 @@ fn a_full_follower_keeps_forwarding_and_reports_a_healthy_cluster() {
 
 #[test]
 fn a_node_with_a_truncated_log_does_not_vote_until_repaired() {
-    let mut cluster = Cluster::with(3, MANY_IDS);
+    let mut cluster = Cluster::with(3, LONG_WINDOW);
     publish(cluster.engine(0), FIRST..FIRST + 10);
     cluster.drain_one(2).assert_balanced();
     publish(cluster.engine(0), FIRST + 10..FIRST + 20);

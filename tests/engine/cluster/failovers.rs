@@ -14,7 +14,7 @@ use eventstream_tests::chosen;
 use eventstream_tests::client::connect;
 use eventstream_tests::publisher::payload_of;
 
-use super::nodes::{Cluster, ELECTION_TIMEOUT, MANY_IDS};
+use super::nodes::{Cluster, ELECTION_TIMEOUT, LONG_WINDOW};
 use super::senders::Senders;
 
 /// Kills the leader and returns the time until a sender on another node receives its next ack.
@@ -41,7 +41,7 @@ fn fail_over(cluster: &mut Cluster, probe: u64) -> Duration {
 #[test]
 fn acknowledged_events_survive_leader_failures() {
     let (events, kills) = (chosen("CLUSTER_EVENTS", 60_000), chosen("CLUSTER_KILLS", 5));
-    let mut cluster = Cluster::with(3, MANY_IDS);
+    let mut cluster = Cluster::with(3, LONG_WINDOW);
     let began = Instant::now();
     let senders = Senders::start((0..3).map(|node| cluster.engine(node).tcp_port()).collect(), events);
     let mut times = Vec::new();

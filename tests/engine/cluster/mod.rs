@@ -4,6 +4,7 @@ mod chaos;
 mod clients;
 mod disks;
 mod failovers;
+mod gaps;
 mod hosts;
 mod isolation;
 mod leases;

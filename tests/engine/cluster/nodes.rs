@@ -20,7 +20,7 @@ use serde_json::Value;
 pub const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Deduplication settings with a window that is longer than any test run.
-pub const MANY_IDS: &str = "dedup: {window_ms: 3600000, capacity: 16777216}\n";
+pub const LONG_WINDOW: &str = "dedup: {window_ms: 3600000}\n";
 
 /// A test cluster. Dropping it kills the engines and deletes their files.
 pub struct Cluster {

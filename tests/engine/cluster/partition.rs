@@ -24,7 +24,7 @@ use eventstream_tests::subscriber::Subscriber;
 use eventstream_tests::{chosen, skipped};
 
 use super::datagram;
-use super::nodes::{Cluster, MANY_IDS};
+use super::nodes::{Cluster, LONG_WINDOW};
 use super::recovery::publish;
 use super::senders::Senders;
 
@@ -78,7 +78,7 @@ fn a_host_that_is_cut_off_serves_its_own_topics_and_loses_no_replicated_event() 
         network => network.unwrap_or_else(|error| panic!("{error}")),
     };
     let cluster =
-        Cluster::on_hosts(&network, 3, [MANY_IDS, "topics: [{name: realtime, class: realtime}]\n"].concat().leak());
+        Cluster::on_hosts(&network, 3, [LONG_WINDOW, "topics: [{name: realtime, class: realtime}]\n"].concat().leak());
     let (host, count) = (cluster.leader(), chosen("CLUSTER_CUT_SECONDS", 2) * DATAGRAMS);
     let engine = cluster.engine(host);
     let on_host = || {
@@ -101,7 +101,7 @@ fn a_host_that_is_cut_off_serves_its_own_topics_and_loses_no_replicated_event() 
 
 #[test]
 fn a_duplicate_beside_an_event_without_an_id_is_acknowledged() {
-    let cluster = Cluster::with(1, MANY_IDS);
+    let cluster = Cluster::with(1, LONG_WINDOW);
     publish(cluster.engine(0), 0..1);
     let mut sender = connect(cluster.engine(0).tcp_port());
     let frames = [Some(0), None].map(|id| frame_with_ack(Priority::Medium, id, "orders/a", &payload_of(0)));

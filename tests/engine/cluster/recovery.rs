@@ -11,7 +11,7 @@ use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Engine;
 use eventstream_tests::publisher::{DUPLICATE, DURABLE, payload_of};
 
-use super::nodes::{Cluster, MANY_IDS, outcome};
+use super::nodes::{Cluster, LONG_WINDOW, outcome};
 
 pub const RECOVER: [&str; 3] = ["cluster", "recover", "--accept-loss"];
 
@@ -48,7 +48,7 @@ fn from(epoch: u32, offset: u64) -> Subscription {
 
 #[test]
 fn a_recovered_node_keeps_its_state_and_rejects_the_old_nodes() {
-    let mut cluster = Cluster::with(3, MANY_IDS);
+    let mut cluster = Cluster::with(3, LONG_WINDOW);
     publish(cluster.engine(0), 0..300);
     assert_eq!(
         first_event(cluster.engine(cluster.leader()), from(1, 120).stream("replicated").durable("billing")).unwrap(),
@@ -99,7 +99,7 @@ fn a_recovered_node_keeps_its_state_and_rejects_the_old_nodes() {
 
 #[test]
 fn a_cluster_is_restored_from_a_backup_of_its_leader() {
-    let mut cluster = Cluster::with(3, MANY_IDS);
+    let mut cluster = Cluster::with(3, LONG_WINDOW);
     cluster.transfer_leadership_to(0);
     publish(cluster.engine(0), 0..300);
     first_event(cluster.engine(0), from(1, 120).stream("replicated").durable("billing")).unwrap();

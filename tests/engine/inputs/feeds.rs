@@ -191,7 +191,10 @@ fn a_fleet_shows_each_sensors_duplicates_and_its_loss_during_a_stop() {
     engine.wait_until("the list", |_| listed() == json!([["127.0.0.2", 5, 0, 5], ["127.0.0.3", 5, 1, 0]]));
     engine.drain().assert_balanced();
     let events = run(&["search", "gaps/listen.udp_port", "--payload", "--directory", dir.path().to_str().unwrap()]);
-    assert_eq!(events.trim(), r#"{"first":4,"last":8,"missing":5,"sender":"127.0.0.2","producer":2}"#);
+    assert_eq!(
+        events.trim(),
+        r#"{"first":4,"last":8,"missing":5,"sender":"127.0.0.2","producer":2,"topic":"sensors"}"#
+    );
 }
 
 #[test]

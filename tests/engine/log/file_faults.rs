@@ -37,7 +37,7 @@ const FAULTS: [(&str, Fault); 4] = [
 /// Parts of the names of the files that hold no data. The engine must rebuild these, and report a fault in any other.
 const REBUILT: [&str; 6] = ["inventory/", ".index", ".summary", ".start", "/reserve", "retention"];
 /// The files that describe a process or a copy, and so differ each time that they are written.
-const VOLATILE: [&str; 7] = ["lock", "run", "backup", "identity", "senders", "sources", "flow-totals"];
+const VOLATILE: [&str; 8] = ["ids", "lock", "run", "backup", "identity", "senders", "sources", "flow-totals"];
 
 const IPFIX_TEMPLATE: &[u8] = &[0, 10, 0, 28, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 12, 1, 0, 0, 1, 0, 8, 0, 4];
 

@@ -35,15 +35,15 @@ fn ids_in_the_log_are_duplicates_after_a_restart_and_others_are_not() {
     let setup = Setup::default().config(&config);
     let logged = [(Priority::Medium, "log/transactional"), (Priority::Batch, "log/windows"), (Priority::Low, "else")];
     let ids_of = |index: usize| index as u64 * EVENTS..(index as u64 + 1) * EVENTS;
-    let realtime = |engine: &Engine| statuses(engine, Priority::High, "realtime", ids_of(7));
+    let realtime = |engine: &Engine, index| statuses(engine, Priority::High, "realtime", ids_of(index));
 
     let engine = setup.start();
     for (index, (priority, topic)) in logged.iter().enumerate() {
         assert_eq!(statuses(&engine, *priority, topic, ids_of(index)), [DURABLE], "{topic}");
         assert_eq!(statuses(&engine, *priority, topic, ids_of(index)), [DUPLICATE | DURABLE], "{topic}");
     }
-    assert_eq!(realtime(&engine), [PROCESSED]);
-    assert_eq!(realtime(&engine), [DUPLICATE | PROCESSED]);
+    assert_eq!(realtime(&engine, 7), [PROCESSED]);
+    assert_eq!(realtime(&engine, 7), [DUPLICATE | PROCESSED]);
     // Restart once after a graceful shutdown and once after a kill.
     let ended = engine.drain();
     ended.assert_balanced();
@@ -54,7 +54,8 @@ fn ids_in_the_log_are_duplicates_after_a_restart_and_others_are_not() {
         for (index, (priority, topic)) in logged.iter().enumerate() {
             assert_eq!(statuses(&engine, *priority, topic, ids_of(index)), [DUPLICATE | DURABLE], "{topic}");
         }
-        assert_eq!(realtime(&engine), [PROCESSED], "realtime ids are not remembered");
+        assert_eq!(realtime(&engine, 7), [DUPLICATE | PROCESSED], "a stop saves all ids");
+        assert_eq!(realtime(&engine, 8), [PROCESSED], "a crash loses those of realtime events");
         engine.kill();
     }
     let (records, findings) = dir.read();

@@ -4,6 +4,7 @@
 mod bytes;
 mod commands;
 mod dead_letters;
+mod ids;
 mod power;
 
 use std::path::{Path, PathBuf};

@@ -7,6 +7,7 @@ mod view;
 
 use std::sync::{Arc, Mutex};
 
+use eventstream_core::dedup::{Claimer, DedupConfig, DedupTable, Scope};
 use eventstream_core::frame::{Class, FrameHeader, Priority};
 use eventstream_dispatch::TopicEntry;
 use eventstream_metrics::{Counter, Ledger};
@@ -78,7 +79,7 @@ fn an_id_is_remembered_for_its_window() {
     let log = Log::default();
     let mut pipeline = Pipeline::new(&PipelineSpec::default(), |_, _| recorder(&log));
     let one = with_id(Priority::Medium, id(1, 1));
-    for (wait_ns, expected) in [(0, 1), (59_000_000_000, 1), (2_000_000_000, 2)] {
+    for (wait_ns, expected) in [(0, 1), (60_000_000_000 - 1_000_000, 1), (60_000_000_000 / 8, 2)] {
         pipeline.advance(wait_ns);
         send(&mut pipeline, &one, "a", b"x");
         pipeline.settle();
@@ -137,8 +138,9 @@ fn a_topics_dedup_setting_overrides_its_class() {
 
 #[test]
 fn gaps_in_a_producers_sequence_are_counted() {
-    let feed = std::sync::Arc::new(eventstream_ingest::inputs::Feed::of_producers(64));
-    let spec = PipelineSpec { gaps: Some(feed.clone()), ..PipelineSpec::default() };
+    let table = DedupTable::new(DedupConfig { producers: 64, ..DedupConfig::unlimited(u64::MAX) });
+    let spec =
+        PipelineSpec { gaps: Some(Claimer { table: table.clone(), scope: Scope::Topic }), ..PipelineSpec::default() };
     let mut pipeline = Pipeline::new(&spec, |_, _| FnHandler::new(|_, _| Outcome::Done));
     // 3 and 4 are skipped, 3 arrives late, and 6 arrives twice. The other producer has no gaps.
     for (place, sequence) in [1, 2, 5, 6, 3, 6, 7].into_iter().enumerate() {
@@ -147,6 +149,6 @@ fn gaps_in_a_producers_sequence_are_counted() {
     }
     let ledger = pipeline.finish();
     assert_eq!(ledger.events.processed.total(), 14);
-    let review = feed.review(0, eventstream_ingest::inputs::Stage::Ended);
-    assert_eq!([review.counts.missing, review.late, pipeline.sum(Counter::GAP_REPEATED)], [1, 1, 1]);
+    let review = table.ids().review_gaps(u64::MAX);
+    assert_eq!([review.gaps.len() as u64, review.late_count, pipeline.sum(Counter::GAP_REPEATED)], [1, 1, 1]);
 }

@@ -20,7 +20,7 @@ const STATUS_MARK: &str = " dgram/s ";
 const NO_ZERO_COPY: &str = "  (zero-copy: ";
 const NO_TIMESTAMPS: &str = "no XDP timestamps are available";
 /// The health conditions that a deliberate flood causes. The run's summary shows their effect.
-const FLOOD_CONDITIONS: [&str; 9] = [
+const FLOOD_CONDITIONS: [&str; 8] = [
     "queue_hot",
     "datagrams_dropped",
     "nic_dropped",
@@ -29,7 +29,6 @@ const FLOOD_CONDITIONS: [&str; 9] = [
     "backlog_old",
     "handler_slow",
     "compression_behind",
-    "dedup_window_short",
 ];
 /// Startup timeout. Registering memory and loading XDP programs normally takes well under a second, but the verifier is
 /// slower on a busy machine.

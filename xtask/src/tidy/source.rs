@@ -7,7 +7,6 @@ const UNSAFE_ALLOWED: &[&str] = &[
     "clients/broadcast/src/prefetch.rs",
     "engine/pipeline/nic/",
     "engine/foundation/core/src/clock.rs",
-    "engine/foundation/core/src/dedup/table/",
     "engine/foundation/core/src/frame/append.rs",
     "engine/foundation/core/src/memory/",
     "engine/foundation/core/src/queue/",

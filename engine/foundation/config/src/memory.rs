@@ -30,7 +30,6 @@ const BUFFERS: &[(&str, Halve)] = &[
     ("queues.mpsc_depth", |config| halve(&mut config.queues.mpsc_depth, 16_384)),
     ("queues.spsc_depth", |config| halve(&mut config.queues.spsc_depth, 4096)),
     ("spill.bytes_per_class", |config| halve(&mut config.spill.bytes_per_class, 2 * MIB)),
-    ("dedup.capacity", |config| halve(&mut config.dedup.capacity, 131_072)),
     ("dlq.failed_memory_bytes", |config| halve(&mut config.dlq.failed_memory_bytes, 2 * MIB)),
     ("dlq.shed_memory_bytes", |config| halve(&mut config.dlq.shed_memory_bytes, 2 * MIB)),
     ("storage.buffer_bytes", |config| halve(&mut config.storage.buffer_bytes, 4 * MIB)),
@@ -137,9 +136,9 @@ mod tests {
     #[test]
     fn defaults_shrink_and_configured_sizes_stay() {
         let config = shrunk("tcp: {slots: 256}");
-        assert_eq!((config.tcp.slots, config.udp.slots, config.dedup.capacity), (256, 128, 131_072));
+        assert_eq!((config.tcp.slots, config.udp.slots), (256, 128));
         let warning = config.warnings().join("\n");
-        assert!(warning.contains("128 MiB") && warning.contains("dedup.capacity: 131072"), "{warning}");
+        assert!(warning.contains("128 MiB") && warning.contains("udp.slots: 128"), "{warning}");
         assert!(!warning.contains("tcp.slots"), "{warning}");
     }
 

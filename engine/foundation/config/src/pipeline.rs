@@ -84,16 +84,15 @@ settings! {
     /// Settings for deduplication by event id. Events without an id are never duplicates.
     #[derive(Clone, Debug, PartialEq)]
     pub struct Dedup: Default, Serialize {
-        /// How long an id is remembered. If the table fills up, ids are forgotten sooner, and the gauge
-        /// effective_window_ns shows the actual time.
+        /// How long an id is remembered. It is forgotten at most an eighth of this time later.
         pub window as "window_ms": Duration = Duration::from_millis(60_000) => range(1, 86_400_000, "ms");
-        /// Number of ids that the table holds. To cover the whole window, it must be at least the rate of new ids times
-        /// the window. The defaults cover about 17,000 ids per second.
-        pub capacity: u32 = 1 << 20 => power_of_two(1024, 1 << 28, "ids");
+        /// Maximum number of ids that follow no counter, such as UUIDs, and separately of producers that count. By
+        /// default, the former may take a quarter of the memory. At the limit, the oldest ids are forgotten early.
+        pub capacity: Option<u32> => nullable(range(1024, u32::MAX as u64, "ids"));
         /// Classes whose events are deduplicated. A topic's own `dedup` setting takes precedence.
         pub classes: Vec<Class> = vec![Class::Transactional, Class::Batch] => list(3, "classes", CLASS).unique("");
-        /// Scope in which a client's event ids must be unique. topic, or null: within each topic. global: across all
-        /// topics, so that one user can suppress another's events. Inputs have their own scope.
+        /// Scope in which a client's event ids must be unique. topic, or null: for each user and topic. global: across
+        /// all of them, so that one user can suppress another's events. Inputs have their own scope.
         pub scope: Option<DedupScope> => nullable(DedupScope::WORDS);
     }
 }
@@ -117,12 +116,12 @@ settings! {
     /// Settings for detecting missing, late and repeated events from producers whose ids contain a sequence number.
     #[derive(Clone, Debug, PartialEq)]
     pub struct GapTracking: Default, Serialize {
-        /// Whether to track gaps. It slows down the dispatcher, and turns off the default shards. A producer counts
-        /// only after consecutive numbers, so other ids report no loss. See docs/feeds.md.
+        /// Whether ids are a producer's number and a counter. The engine then reports gaps, and recognizes a UDP device
+        /// that has rebooted. Ids that are no counters report no loss. See docs/feeds.md.
         pub enabled: bool = false => Boolean;
-        /// Maximum number of producers to track. Beyond it, the engine forgets those that have been silent for a
-        /// minute or two.
-        pub producers: u32 = 4096 => power_of_two(64, 1 << 20, "producers");
+        /// Maximum number of producers to track. By default, they may take a sixteenth of the memory. At the limit, the
+        /// engine forgets those that have been silent longest.
+        pub producers: Option<u32> => nullable(range(64, u32::MAX as u64, "producers"));
     }
 }
 

@@ -16,7 +16,6 @@ pub mod acks;
 pub mod clock;
 pub mod counters;
 pub mod dead_letter;
-#[allow(unsafe_code)]
 pub mod dedup;
 pub mod fault;
 pub mod fold;

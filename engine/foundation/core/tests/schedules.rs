@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use eventstream_core::dedup::{Claim, ClaimToken, Claimer, DedupConfig, DedupTable, EventId};
+use eventstream_core::dedup::{Claim, ClaimToken, DedupConfig, DedupTable, Delivery, EventId, IdKey};
 use eventstream_core::memory::{Event, FramePool, Frames, Peer, PoolSpec, Region, Releaser, Route};
 use eventstream_core::queue::{mpsc, spsc};
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
@@ -145,56 +145,42 @@ fn three_releasers_return_slots_to_an_owner_that_reuses_them() {
 const TICK: u64 = 1024;
 const WINDOW: u64 = 8 * TICK;
 
-fn table(cells_each: usize, claimers: usize) -> (Arc<DedupTable>, Vec<Claimer>) {
-    let config = DedupConfig { capacity: cells_each * claimers, window_ns: WINDOW, claimers };
-    DedupTable::new(config).expect("valid sizes")
+fn table() -> Arc<DedupTable> {
+    DedupTable::new(DedupConfig { stripes: 2, ..DedupConfig::unlimited(WINDOW) })
 }
 
-/// Three threads claim ids while cells are reused and ids expire. Claims complete in every possible way, sometimes on
-/// another thread. Each stored id must have a single token holder, and `visit` must only report ids that were claimed.
+fn key(producer: u64, number: u64) -> IdKey {
+    IdKey::global(EventId::from_parts(producer, number).0)
+}
+
+/// Three threads claim ids while the upkeep expires them, and they compete for four slots. Claims complete in every
+/// possible way, sometimes on another thread. Each id must have a single token holder.
 #[test]
-fn three_claimers_with_expiry_and_a_visitor() {
-    const IDS: u64 = 5;
+fn three_claimers_with_expiry_and_upkeep() {
+    const IDS: u64 = 7;
     explore(|| {
-        let (table, claimers) = table(3, 3);
+        let table = table();
         let held = Arc::new(Mutex::new(HashMap::<u64, ClaimToken>::new()));
-        let threads: Vec<_> = claimers
-            .into_iter()
-            .zip(0u64..)
-            .map(|(mut claimer, thread)| {
-                let held = held.clone();
-                thread::spawn(move || {
-                    for step in 0..12 {
-                        let (n, now) = ((step * 3 + thread) % IDS, step * TICK);
-                        if let Claim::Won(token) = claimer.claim(EventId::from_parts(1, n), now)
-                            && token.is_remembered()
-                        {
-                            assert!(held.lock().unwrap().insert(n, token).is_none(), "two holders of {n}");
-                        }
-                        if step % 2 == thread % 2 {
-                            let oldest = held.lock().unwrap().keys().min().copied();
-                            let settled = oldest.and_then(|n| held.lock().unwrap().remove(&n));
-                            match settled {
-                                None => {}
-                                Some(token) if step % 3 == 0 => claimer.release(token),
-                                Some(token) if step % 3 == 1 => claimer.dead_letter(token),
-                                Some(token) => claimer.finish(token),
-                            }
-                        }
-                        claimer.housekeep(now);
+        let spawn = |thread: u64| {
+            let (table, held) = (table.clone(), held.clone());
+            thread::spawn(move || {
+                for step in 0..12 {
+                    let n = (step * 3 + thread) % IDS;
+                    if let Claim::Won(token) = table.claim(key(n % 3, n), Delivery::Replay(b""), step * TICK) {
+                        assert!(held.lock().unwrap().insert(n, token).is_none(), "two holders of {n}");
                     }
-                })
+                    let oldest = held.lock().unwrap().keys().min().copied().filter(|_| step % 2 == thread % 2);
+                    match oldest.and_then(|n| held.lock().unwrap().remove(&n)) {
+                        None => {}
+                        Some(token) if step % 3 == 0 => table.release(token),
+                        Some(token) if step % 3 == 1 => table.dead_letter(token),
+                        Some(token) => table.finish(token),
+                    }
+                }
             })
-            .collect();
-        let mut now = 0;
-        while now < 12 * TICK {
-            table.visit(now, |id, _, _| assert!(id.parts().0 == 1 && id.parts().1 < IDS, "{id:?}"));
-            let retaken = table.retake_dead_lettered(EventId::from_parts(1, now / TICK % IDS), now);
-            if let Some(token) = retaken {
-                table.release(token);
-            }
-            now += 3 * TICK;
-        }
+        };
+        let threads = [0, 1, 2].map(spawn);
+        (0..4).for_each(|step| _ = table.maintain(3 * step * TICK));
         threads.into_iter().for_each(|thread| thread.join().unwrap());
     });
 }
@@ -232,10 +218,8 @@ fn events_from_two_sources_complete_exactly_once() {
                 pool
             })
         });
-        let (table, claimers) = table(64, 2);
-        let (mut links, workers): (Vec<_>, Vec<_>) = claimers
-            .into_iter()
-            .map(|mut claimer| {
+        let (mut links, workers): (Vec<_>, Vec<_>) = std::iter::repeat_n(table(), 2)
+            .map(|table| {
                 let (link, mut events) = spsc::ring::<Event>(2);
                 let mut releaser = Releaser::new(frames.clone());
                 let worker = thread::spawn(move || {
@@ -251,9 +235,9 @@ fn events_from_two_sources_complete_exactly_once() {
                                 }
                             }
                         };
-                        if let Claim::Won(token) = claimer.claim(EventId::from_parts(2, event.topic().into()), 0) {
+                        if let Claim::Won(token) = table.claim(key(2, event.topic().into()), Delivery::Other, 0) {
                             handled.push(event.topic());
-                            claimer.finish(token);
+                            table.finish(token);
                         }
                         releaser.release(event);
                     }
@@ -284,6 +268,5 @@ fn events_from_two_sources_complete_exactly_once() {
             pool.reclaim();
             assert_eq!(pool.free(), 2);
         }
-        drop(table);
     });
 }

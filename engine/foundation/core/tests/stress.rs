@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
-use eventstream_core::dedup::{Claim, ClaimToken, DedupConfig, DedupTable, EventId};
+use eventstream_core::dedup::{Claim, ClaimToken, DedupConfig, DedupTable, Delivery, EventId, IdKey};
 use eventstream_core::memory::{Event, FramePool, Frames, Peer, PoolSpec, Region, Releaser, Route};
 use eventstream_core::queue::{mpsc, spsc};
 use eventstream_core::runtime::waker::Waker;
@@ -229,8 +229,9 @@ fn frames_stay_intact_until_the_last_event_is_released() {
 const TICK: u64 = 1024;
 const WINDOW: u64 = 100 * TICK;
 
-fn id(n: u64) -> EventId {
-    EventId::from_parts(n >> 32, n)
+/// Returns an id that follows a counter, or for every third number one that does not.
+fn id(n: u64) -> IdKey {
+    IdKey::global(EventId::from_parts(n / 16 % 5, if n.is_multiple_of(3) { !n } else { n }).0)
 }
 
 /// Threads claim the same ids in the same order while the table fills, so almost every claim is a race.
@@ -238,25 +239,24 @@ fn id(n: u64) -> EventId {
 fn racing_claimers_have_one_winner_for_each_id() {
     const THREADS: usize = 4;
     const IDS: u64 = 200_000;
-    let config = DedupConfig { capacity: THREADS * IDS as usize, window_ns: WINDOW, claimers: THREADS };
-    let (table, claimers) = DedupTable::new(config).expect("valid sizes");
+    let table = DedupTable::new(DedupConfig::unlimited(WINDOW));
     let winners: Arc<Vec<AtomicU64>> = Arc::new((0..IDS).map(|_| AtomicU64::new(0)).collect());
     let mut threads = Threads(Vec::new());
-    for (thread, mut claimer) in claimers.into_iter().enumerate() {
+    for (thread, table) in std::iter::repeat_n(table.clone(), THREADS).enumerate() {
         let winners = Arc::clone(&winners);
         threads.start(move || {
             let mut claims: [Option<Claim>; 8] = Default::default();
             for first in (0..IDS).step_by(8) {
-                let ids: [EventId; 8] = std::array::from_fn(|i| id(first + i as u64));
+                let ids: [IdKey; 8] = std::array::from_fn(|i| id(first + i as u64));
                 if thread % 2 == 0 {
-                    claimer.claim_each((0..).zip(ids), 1, |index, claim| claims[index as usize] = Some(claim));
+                    table.claim_each(&ids, |_| Delivery::Other, 1, |index, claim| claims[index] = Some(claim));
                 } else {
-                    claims = ids.map(|id| Some(claimer.claim(id, 1)));
+                    claims = ids.map(|id| Some(table.claim(id, Delivery::Other, 1)));
                 }
                 for (n, claim) in (first..).zip(&mut claims) {
                     if let Some(Claim::Won(token)) = claim.take() {
                         winners[n as usize].fetch_add(1, Ordering::Relaxed);
-                        claimer.finish(token);
+                        table.finish(token);
                     }
                 }
             }
@@ -264,22 +264,20 @@ fn racing_claimers_have_one_winner_for_each_id() {
     }
     threads.join();
     assert!(winners.iter().all(|count| count.load(Ordering::Relaxed) == 1));
-    assert_eq!(table.stats().evicted_early, 0);
 }
 
 /// An id never has two token holders at once, even in a tiny table whose entries are constantly reused, released and
-/// expired. Meanwhile, a fourth thread iterates over the table and reacquires dead-lettered claims.
+/// expired. Meanwhile, a fourth thread does the upkeep and takes snapshots.
 #[test]
 fn a_pending_id_has_one_holder_under_constant_reuse() {
     const THREADS: usize = 3;
     const ROUNDS: u64 = 500_000;
     const IDS: u64 = 64;
-    let config = DedupConfig { capacity: THREADS * 12, window_ns: WINDOW, claimers: THREADS };
-    let (table, claimers) = DedupTable::new(config).expect("valid sizes");
+    let table = DedupTable::new(DedupConfig { capacity: 8, stripes: 2, ..DedupConfig::unlimited(WINDOW) });
     let holders: Arc<Vec<AtomicU64>> = Arc::new((0..IDS).map(|_| AtomicU64::new(0)).collect());
     let (clock, over) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let mut threads = Threads(Vec::new());
-    for (thread, mut claimer) in claimers.into_iter().enumerate() {
+    for (thread, table) in std::iter::repeat_n(table.clone(), THREADS).enumerate() {
         let (holders, clock, over) = (Arc::clone(&holders), Arc::clone(&clock), Arc::clone(&over));
         threads.start(move || {
             let mut held = VecDeque::<(u64, ClaimToken)>::new();
@@ -287,9 +285,7 @@ fn a_pending_id_has_one_holder_under_constant_reuse() {
                 let random = mixed(round << 2 | thread as u64);
                 let n = random % IDS;
                 let now = clock.fetch_add(TICK / 4, Ordering::Relaxed);
-                if let Claim::Won(token) = claimer.claim(id(n), now)
-                    && token.is_remembered()
-                {
+                if let Claim::Won(token) = table.claim(id(n), Delivery::Replay(b""), now) {
                     assert_eq!(holders[n as usize].fetch_add(1, Ordering::Relaxed), 0, "two holders of {n}");
                     held.push_back((n, token));
                 }
@@ -297,9 +293,9 @@ fn a_pending_id_has_one_holder_under_constant_reuse() {
                     let (n, token) = held.pop_front().expect("the queue is not empty");
                     holders[n as usize].fetch_sub(1, Ordering::Relaxed);
                     match random >> 55 & 3 {
-                        0 => claimer.release(token),
-                        1 => claimer.dead_letter(token),
-                        _ => claimer.finish(token),
+                        0 => table.release(token),
+                        1 => table.dead_letter(token),
+                        _ => table.finish(token),
                     }
                 }
             }
@@ -309,14 +305,10 @@ fn a_pending_id_has_one_holder_under_constant_reuse() {
     {
         let (table, clock, over) = (Arc::clone(&table), Arc::clone(&clock), Arc::clone(&over));
         threads.start(move || {
-            let mut looks = 0;
             while over.load(Ordering::Relaxed) < THREADS as u64 {
                 let now = clock.load(Ordering::Relaxed);
-                table.visit(now, |seen, _, _| assert!(seen.parts().1 < IDS && seen.parts().0 == 0, "{seen:?}"));
-                if let Some(token) = table.retake_dead_lettered(id(looks % IDS), now) {
-                    table.finish(token);
-                }
-                looks += 1;
+                table.maintain(now);
+                table.snapshot(now);
                 pause();
             }
         });

@@ -86,17 +86,18 @@ pub struct PoolLevels {
 pub struct DedupLevels {
     /// Configured deduplication window in nanoseconds.
     pub window_ns: u64,
-    /// Age of the most recently evicted id, in nanoseconds. This is less than `window_ns` when the table is full.
+    /// How far back all ids are known, in nanoseconds. This is less than `window_ns` while a limit evicts ids.
     pub effective_window_ns: u64,
-    /// Maximum number of ids in the table.
+    /// Maximum number of ids that follow no counter.
     pub capacity: u64,
-    /// Number of table cells in use.
+    /// Number of ids in the table.
     pub occupied: u64,
     /// Ids evicted before the end of their window.
     pub evicted_early: u64,
-    /// Events whose id could not be stored in the deduplication table, because all candidate entries belonged to events
-    /// in flight.
+    /// Events whose id could not be stored, because the table was full and had yet to evict.
     pub unremembered: u64,
+    /// Producers whose gaps are no longer tracked, because there were too many.
+    pub evicted_producers: u64,
 }
 
 /// The requested and the actual NUMA node of a frame pool's memory.

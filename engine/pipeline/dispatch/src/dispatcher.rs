@@ -14,11 +14,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use eventstream_core::acks::{AckSender, FORWARDED, is_replay};
+use eventstream_core::acks::AckSender;
 use eventstream_core::dead_letter::DeadLetterSender;
-use eventstream_core::dedup::EventId;
+use eventstream_core::dedup::{Claimer, KeyBatch};
 use eventstream_core::fault::{self, Stage};
-use eventstream_core::frame::{Class, FLAG_DEDUP, FLAG_SUMMARY};
+use eventstream_core::frame::Class;
 use eventstream_core::memory::{Event, Frames, Releaser};
 use eventstream_core::queue::picks::Picks;
 use eventstream_core::queue::{ClassSet, mpsc, spsc};
@@ -50,9 +50,6 @@ const UMEM_PIN_DIVISOR: u32 = 12;
 /// The part of a UMEM, in 128ths, that the rings may pin together: slightly less than that eighth.
 const UMEM_PINNED_SHARE: u32 = 15;
 
-/// Records a frame's id, its sender's address and its payload. Returns whether its sequence number has arrived before.
-pub type GapTracker = Box<dyn Fn(EventId, &[u8; 16], &[u8]) -> bool + Send>;
-
 /// The inputs for constructing a [`Dispatcher`].
 pub struct DispatcherSpec {
     pub name: String,
@@ -68,7 +65,8 @@ pub struct DispatcherSpec {
     pub acks: AckSender,
     /// Whether unconfigured topics are deduplicated, indexed by class. Configured topics have their own setting.
     pub dedup: [bool; 3],
-    pub gaps: Option<GapTracker>,
+    /// The table that follows the numbers of frames, if gaps are tracked.
+    pub gaps: Option<Claimer>,
     pub accounts: Vec<SourceAccount>,
     pub clock: Clock,
 }
@@ -97,7 +95,9 @@ pub(super) struct Router {
     pub(super) topics: Arc<TopicTableCell>,
     pub(super) dead_letters: DeadLetterSender,
     pub(super) acks: AckSender,
-    gaps: Option<GapTracker>,
+    pub(super) gaps: Option<Claimer>,
+    /// The keys of the events whose numbers are being followed.
+    pub(super) numbered: KeyBatch,
     pub(super) accounts: Vec<SourceAccount>,
     pub(super) state: StateCell,
     pub(super) routes: Routes,
@@ -160,6 +160,7 @@ impl Dispatcher {
             dead_letters: spec.dead_letters,
             acks: spec.acks,
             gaps: spec.gaps,
+            numbered: KeyBatch::with_capacity(RUN),
             accounts: spec.accounts,
             state: spec.state,
             waits: Waits::new(spec.clock),
@@ -241,8 +242,8 @@ impl Router {
         }
     }
 
-    /// Dispatches a single event on the slow path, which is used for gap tracking, load shedding, replication, table
-    /// changes and flow sets.
+    /// Dispatches a single event on the slow path, which is used for load shedding, replication, table changes and flow
+    /// sets.
     #[inline(never)]
     fn dispatch_slow(&mut self, event: Event, to: Destination, shedding: Option<Shedding>, now: Nanos) {
         if fault::drops(Stage::Dispatcher) {
@@ -250,17 +251,6 @@ impl Router {
         }
         if fault::doubles(Stage::Dispatcher) {
             self.counters.add(Counter::DISPATCHED_REALTIME, 1);
-        }
-        if let Some(track) = &self.gaps
-            // The ids that the engine makes are not sequential, and replayed or forwarded ones have been seen.
-            && !event.shape().has(FLAG_DEDUP)
-            && !event.shape().has(FLAG_SUMMARY)
-            && !is_replay(event.connection())
-            && event.connection() != FORWARDED
-            && let Some(id) = self.frames.view(&event).id()
-            && track(EventId(id), &self.frames.sender(&event).address, self.frames.view(&event).payload())
-        {
-            self.counters.add(Counter::GAP_REPEATED, 1);
         }
         let replicated = self.replicated_destination(&event);
         let to = replicated.unwrap_or(to);
@@ -398,7 +388,6 @@ impl Agent for Dispatcher {
         let shedding = Shedding::of(state);
         let needs_slow_path = shedding.is_some()
             || state == State::Paused
-            || router.gaps.is_some()
             || router.previous_table.is_some()
             || router.replicated.is_some()
             || fault::is_armed(Stage::Dispatcher);
@@ -412,6 +401,7 @@ impl Agent for Dispatcher {
             if let Some(sampler) = sampler {
                 sampler.look(&run);
             }
+            router.follow_numbers(lane, count, cycle.now);
             let extra = lane.take_extra(count, Event::extra_count);
             let is_slow = needs_slow_path || extra > 0;
             let moved = if is_slow { 0 } else { router.dispatch_run(table, lane, count) };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use eventstream_config::InputTopics;
-use eventstream_core::dedup::{Claimer, EventId, Outcome, Scope};
+use eventstream_core::dedup::{Arrival, Claimer, IdKey, Scope};
 use eventstream_core::frame::Parser;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_storage::StorageError;
@@ -23,12 +23,14 @@ pub struct DedupRules {
 }
 
 impl DedupRules {
+    fn may_be_from_input(&self, topic: &[u8]) -> bool {
+        self.inputs.iter().any(|input| input.may_have(topic))
+    }
+
     fn is_deduplicated(&self, record: &RecordView<'_>) -> bool {
         let topic = record.event().topic_bytes();
-        if self.inputs.iter().any(|input| input.may_have(topic)) {
-            return true;
-        }
         match self.topics.find(self.parser.topic_hash(topic), || topic) {
+            _ if self.may_be_from_input(topic) => true,
             Some(found) => found.word & topic_word::DEDUP != 0,
             // Use the recorded class, because the listener may have capped the priority given in the frame.
             None => self.classes[record.class as usize],
@@ -36,39 +38,57 @@ impl DedupRules {
     }
 }
 
-/// Inserts IDs into the deduplication table at startup.
+/// Inserts ids into the deduplication table at startup.
 pub struct IdLoader<'c> {
-    claimer: &'c mut Claimer,
-    claiming: DedupRules,
-    now: Nanos,
+    pub claimer: &'c Claimer,
+    pub rules: DedupRules,
+    pub now: Nanos,
+    /// The Unix time that corresponds to `now`. It is that of the last record, so that ids do not age during a stop.
+    pub unix_ns: u64,
+    /// Whether the records' numbers advance those of their producers.
+    pub follows_numbers: bool,
 }
 
-impl<'c> IdLoader<'c> {
-    pub fn new(claimer: &'c mut Claimer, claiming: DedupRules, now: Nanos) -> Self {
-        Self { claimer, claiming, now }
+impl IdLoader<'_> {
+    /// Returns the keys of a record. It does not show whether it came from a client or from an input, whose ids have
+    /// their own scope.
+    fn keys(&self, record: &RecordView<'_>) -> impl Iterator<Item = IdKey> {
+        let (scope, topic) = (self.claimer.scope, record.event().topic_bytes());
+        let id = record.event().id();
+        let of_input = id.filter(|_| scope != Scope::Global && self.rules.may_be_from_input(topic)).map(IdKey::global);
+        id.map(|id| scope.key(id, record.user, || topic)).into_iter().chain(of_input)
     }
 
-    /// Inserts the IDs of a stream's records as processed. Returns the number of new ones.
-    pub fn insert_all(&mut self, mut reader: Reader) -> Result<u64, StorageError> {
+    fn time_of(&self, record: &RecordView<'_>) -> Nanos {
+        self.now.saturating_sub(self.unix_ns.saturating_sub(record.time_ns))
+    }
+
+    /// Inserts the ids of a stream's records as processed. Returns their number.
+    pub fn insert_all(&self, mut reader: Reader) -> Result<u64, StorageError> {
+        let table = self.claimer.table.ids();
         let mut count = 0;
         while let Some(item) = reader.read()? {
             let Item::Record(record) = item else { continue };
-            count += u64::from(self.insert(&record, Outcome::Done));
+            let Some(key) = self.keys(&record).next() else { continue };
+            let (topic, time_ns) = (record.event().topic_bytes(), self.time_of(&record));
+            let payload = Some(record.event().payload());
+            if self.follows_numbers && !self.rules.may_be_from_input(topic) {
+                table.follow(
+                    &Arrival { key, topic, payload, may_be_reboot: true, sender: [0; 16], is_replicated: false },
+                    time_ns,
+                );
+            }
+            if self.rules.is_deduplicated(&record) {
+                self.keys(&record).for_each(|key| _ = table.insert(&key, payload, time_ns));
+                count += 1;
+            }
         }
         Ok(count)
     }
 
-    /// Returns whether the record has an ID that is deduplicated, and that was not in the table.
-    pub fn insert(&mut self, record: &RecordView<'_>, outcome: Outcome) -> bool {
-        let id = record.event().id().filter(|_| self.claiming.is_deduplicated(record));
-        let Some(id) = id else { return false };
-        let claimer = &mut *self.claimer;
-        let (scope, topic) = (claimer.scope(), record.event().topic_bytes());
-        let is_new = claimer.insert_at(scope.key(id, record.user(), || topic), self.now, outcome);
-        // A record does not show whether it came from a client or from an input, and input ids have their own scope.
-        if scope != Scope::Global && self.claiming.inputs.iter().any(|input| input.may_have(topic)) {
-            claimer.insert_at(EventId(id), self.now, outcome);
-        }
-        is_new
+    /// Inserts the id of a dead letter. Returns whether it has one that is deduplicated, and that was not processed.
+    pub fn insert_dead_letter(&self, letter: &RecordView<'_>) -> bool {
+        let keys = self.keys(letter).filter(|_| self.rules.is_deduplicated(letter));
+        keys.filter(|key| self.claimer.table.insert_dead_letter(key, self.time_of(letter))).count() > 0
     }
 }

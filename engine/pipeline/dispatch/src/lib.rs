@@ -5,6 +5,7 @@ mod account;
 mod backlog;
 mod dead_letters;
 mod dispatcher;
+mod gaps;
 pub mod id_loader;
 mod link;
 mod matched_topics;
@@ -25,7 +26,7 @@ mod windows;
 
 pub use account::SourceAccount;
 pub use backlog::{BacklogSpec, InheritedEvents, SharedBacklog};
-pub use dispatcher::{Dispatcher, DispatcherSpec, GapTracker};
+pub use dispatcher::{Dispatcher, DispatcherSpec};
 pub use link::{Link, LinkSpec};
 pub use matched_topics::MATCHED_TOPICS_BYTES;
 pub use replicated::ReplicatedRoute;

@@ -10,7 +10,6 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 
 use eventstream_collect::decoding::CarriedInput;
-use eventstream_core::dedup::{ClaimState, DedupTable, EventId, Outcome};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_ingest::inputs::{CarriedFeed, CarriedSenders};
 use eventstream_storage::version;
@@ -18,9 +17,6 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
 pub const VERSION: u64 = 1;
-
-/// Size of a saved id: the id, its claim time, and whether its event was dead-lettered.
-const ID_BYTES: usize = 16 + 8 + 1;
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -67,10 +63,11 @@ pub struct State {
     pub senders: Vec<CarriedSenders>,
     /// The cache of reverse DNS names.
     pub dns_names: Vec<(std::net::IpAddr, String)>,
-    /// Present if the file contains the deduplication table.
-    pub dedup: Option<SavedDedup>,
+    /// Present if `ids` is the table of release 0.6.0.
+    pub dedup: Option<FormerDedup>,
+    /// The bytes after the line, which are the run's event ids.
     #[serde(skip)]
-    pub ids: SavedIds,
+    pub ids: Vec<u8>,
 }
 
 /// The outcomes of a run's TCP senders.
@@ -83,62 +80,19 @@ pub struct ConnectionCounts {
     pub interrupted: u64,
 }
 
-/// The settings under which the saved ids are valid.
+/// The settings under which the ids of release 0.6.0 are valid.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct SavedDedup {
+pub struct FormerDedup {
     /// The key of the topic hash, if ids were scoped to their topic.
     pub topic_secret: Option<[u64; 2]>,
-    /// The same for SipHash, which a run uses if it has inherited that key from 0.5.0.
-    pub secret: Option<[u64; 2]>,
-    /// The settings that determine which ids the table holds, in a form that is only compared.
+    /// The settings that determine which ids the table holds, as JSON.
     pub settings: String,
-}
-
-/// The entries of a deduplication table.
-#[derive(Default)]
-pub struct SavedIds(Vec<[u8; ID_BYTES]>);
-
-impl SavedIds {
-    /// Copies the ids of completed events. Dead-lettered ids are included only if the dead letters are on disk.
-    pub fn of(table: &DedupTable, now: Nanos, has_dead_letters: bool) -> Self {
-        let mut ids = Vec::new();
-        if table.stats().occupied > 0 {
-            table.visit(now, |id, state, claimed_ns| {
-                let is_dead_lettered = state == ClaimState::DeadLettered;
-                if state == ClaimState::Done || is_dead_lettered && has_dead_letters {
-                    let mut entry = [u8::from(is_dead_lettered); ID_BYTES];
-                    entry[..16].copy_from_slice(&id.0);
-                    entry[16..24].copy_from_slice(&claimed_ns.to_le_bytes());
-                    ids.push(entry);
-                }
-            });
-        }
-        Self(ids)
-    }
-
-    /// Returns each id with its claim time and outcome, oldest first.
-    pub fn into_sorted(self) -> Vec<(EventId, Nanos, Outcome)> {
-        let decode = |entry: &[u8; ID_BYTES]| {
-            let (id, rest) = entry.split_first_chunk()?;
-            let outcome = if entry[ID_BYTES - 1] == 0 { Outcome::Done } else { Outcome::DeadLettered };
-            Some((EventId(*id), Nanos::from_le_bytes(*rest.first_chunk()?), outcome))
-        };
-        let mut ids: Vec<_> = self.0.iter().filter_map(decode).collect();
-        // The table consists of a few sorted runs, which a stable sort merges quickly.
-        ids.sort_by_key(|(_, claimed_ns, _)| *claimed_ns);
-        ids
-    }
 }
 
 impl State {
     pub fn create_file() -> io::Result<File> {
         Ok(memfd_create("eventstream-state", MemfdFlags::CLOEXEC)?.into())
-    }
-
-    /// Takes the deduplication table out of the state, if it was saved.
-    pub fn take_ids(&mut self) -> Option<(SavedDedup, SavedIds)> {
-        Some((self.dedup.take()?, std::mem::take(&mut self.ids)))
     }
 
     /// Fails with [`io::ErrorKind::Unsupported`] if the format is newer.
@@ -148,9 +102,8 @@ impl State {
         let end = memchr::memchr(b'\n', &bytes).ok_or(io::ErrorKind::UnexpectedEof)?;
         version::check_json(&bytes[..end], VERSION)?;
         let mut state: Self = serde_json::from_slice(&bytes[..end])?;
-        if state.dedup.is_some() {
-            state.ids = SavedIds(bytes[end + 1..].as_chunks().0.to_vec());
-        }
+        bytes.drain(..=end);
+        state.ids = bytes;
         Ok(state)
     }
 
@@ -162,11 +115,10 @@ impl State {
             state: &'s State,
         }
         let mut line = serde_json::to_vec(&Versioned { version: VERSION, state: self })?;
-        let ids = self.ids.0.as_flattened();
         line.push(b'\n');
         file.write_all_at(&line, 0)?;
-        file.write_all_at(ids, line.len() as u64)?;
-        file.set_len((line.len() + ids.len()) as u64)
+        file.write_all_at(&self.ids, line.len() as u64)?;
+        file.set_len((line.len() + self.ids.len()) as u64)
     }
 }
 

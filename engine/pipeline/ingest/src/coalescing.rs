@@ -290,10 +290,11 @@ impl Intake {
 
 #[cfg(test)]
 mod tests {
+    use eventstream_core::user::UserTag;
+
     use super::*;
     use crate::allowance::Traffic;
     use crate::allowance::tests::recipe_rule;
-    use eventstream_core::user::UserTag;
 
     const BUDGET_NS: Nanos = 1_000_000;
 

@@ -37,7 +37,7 @@ use eventstream_metrics::{Counters, InputDatagrams, InputFlow, InputSequence};
 pub use self::carry_over::CarriedFeed;
 pub(super) use self::channels::ChannelTable;
 pub use self::channels::{Destination, InterfaceId, Multicast};
-pub use self::feed::{Feed, Gap, PathLoss, Review, Stage, Subject};
+pub use self::feed::{Feed, GRACE_NS, Gap, PathLoss, Review, Stage, Subject};
 pub use self::head::HEAD_BYTES_MAX;
 pub(super) use self::head::{Head, Sources};
 use self::head_cache::HeadCache;

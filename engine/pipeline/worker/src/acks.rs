@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use eventstream_core::acks::{AckRequest, AckSender, AckStatus};
-use eventstream_core::dedup::{DedupTable, PendingClaim, Settled};
+use eventstream_core::dedup::{DedupTable, IdKey, Settled};
 use eventstream_core::memory::{Event, Frames};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::LostReason;
@@ -24,17 +24,26 @@ const RETRY_NS: Nanos = 1_000_000;
 pub(super) enum Original {
     Processed,
     DeadLettered,
-    InFlight(PendingClaim),
+    InFlight,
 }
 
-impl Original {
-    /// Returns the duplicate's ack status, or `None` while the original is still in flight.
-    fn status(self, table: &DedupTable, done: AckStatus) -> Option<AckStatus> {
-        match self {
-            Self::Processed => Some(done.of_duplicate()),
-            Self::DeadLettered => Some(AckStatus::FIRST_DEAD_LETTERED),
-            Self::InFlight(claim) => table.settled(claim).map(|settled| match settled {
-                Settled::Done => done.of_duplicate(),
+/// A duplicate whose sender waits for an ack.
+pub(super) struct Duplicate {
+    pub key: IdKey,
+    pub original: Original,
+    pub request: AckRequest,
+    /// The status to use if the original succeeds.
+    pub done: AckStatus,
+}
+
+impl Duplicate {
+    /// Returns the ack status, or `None` while the original is still in flight.
+    fn status(&self, table: &DedupTable) -> Option<AckStatus> {
+        match self.original {
+            Original::Processed => Some(self.done.of_duplicate()),
+            Original::DeadLettered => Some(AckStatus::FIRST_DEAD_LETTERED),
+            Original::InFlight => table.watch(&self.key).map(|settled| match settled {
+                Settled::Done => self.done.of_duplicate(),
                 Settled::DeadLettered => AckStatus::FIRST_DEAD_LETTERED,
                 Settled::Released => AckStatus::FIRST_LOST,
                 Settled::Forgotten => AckStatus::FIRST_FORGOTTEN,
@@ -51,8 +60,7 @@ pub(super) fn returned_status(request: &AckRequest) -> AckStatus {
 
 pub(super) struct Acks {
     sender: AckSender,
-    /// Waiting duplicates, each with the status to use if the original succeeds.
-    waiting: VecDeque<(Original, AckRequest, AckStatus)>,
+    waiting: VecDeque<Duplicate>,
     /// The ack status for a successful event. If this differs between streams, the status with the weakest guarantee is
     /// used.
     done: AckStatus,
@@ -86,11 +94,12 @@ impl Acks {
         request.into_iter().for_each(|request| self.sender.acknowledge(request, status));
     }
 
-    /// Like [`Original::status`], but reports no success while the original may be only in a restart's spool.
-    fn status(&self, first: Original, request: &AckRequest, table: &DedupTable, done: AckStatus) -> Option<AckStatus> {
-        let status = first.status(table, done)?;
-        let Some(spools) = self.spools.as_ref().filter(|_| status == done.of_duplicate()) else { return Some(status) };
-        Some(if spools.are_originals_stored()? { status } else { returned_status(request) })
+    /// Like [`Duplicate::status`], but reports no success while the original may be only in a restart's spool.
+    fn status(&self, duplicate: &Duplicate, table: &DedupTable) -> Option<AckStatus> {
+        let status = duplicate.status(table)?;
+        let is_success = status == duplicate.done.of_duplicate();
+        let Some(spools) = self.spools.as_ref().filter(|_| is_success) else { return Some(status) };
+        Some(if spools.are_originals_stored()? { status } else { returned_status(&duplicate.request) })
     }
 
     /// Returns the status of a successful event on this topic.
@@ -98,13 +107,15 @@ impl Acks {
         self.answers.as_ref().map_or(self.done, |answers| answers.of_topic(topic))
     }
 
-    /// Acknowledges a duplicate with the original's status, either now or when the original completes.
-    pub(super) fn duplicate(&mut self, request: AckRequest, first: Original, topic: &[u8], table: &DedupTable) {
-        let done = self.success_of(topic);
-        match self.status(first, &request, table, done) {
-            Some(status) => self.sender.acknowledge(request, status),
-            None => self.waiting.push_back((first, request, done)),
+    /// Acknowledges a duplicate with the original's status, either now or when the original completes. Returns whether
+    /// it has done so now.
+    pub(super) fn duplicate(&mut self, duplicate: Duplicate, table: &DedupTable) -> bool {
+        let status = self.status(&duplicate, table);
+        match status {
+            Some(status) => self.sender.acknowledge(duplicate.request, status),
+            None => self.waiting.push_back(duplicate),
         }
+        status.is_some()
     }
 
     /// Acknowledges the duplicates whose originals have completed, and returns how many there were.
@@ -118,14 +129,8 @@ impl Acks {
     fn poll_waiting(&mut self, table: &DedupTable) -> usize {
         let mut ended = 0;
         for _ in 0..self.waiting.len().min(POLL_BATCH) {
-            let Some((first, request, done)) = self.waiting.pop_front() else { break };
-            match self.status(first, &request, table, done) {
-                Some(status) => {
-                    self.sender.acknowledge(request, status);
-                    ended += 1;
-                }
-                None => self.waiting.push_back((first, request, done)),
-            }
+            let Some(duplicate) = self.waiting.pop_front() else { break };
+            ended += usize::from(self.duplicate(duplicate, table));
         }
         ended
     }

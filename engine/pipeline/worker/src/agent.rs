@@ -242,7 +242,7 @@ impl Agent for Worker {
         if self.windows.is_some() {
             work += self.run_windows(cycle.now);
         }
-        work += self.outcomes.acks.poll(self.outcomes.claimer.as_ref().map(|claimer| &**claimer.table()), cycle.now);
+        work += self.outcomes.acks.poll(self.outcomes.claimer.as_ref().map(|claimer| &*claimer.table), cycle.now);
         let mut taken = 0;
         let is_overdue = self.state.is_overdue();
         for ring in 0..self.rings.len() {
@@ -287,9 +287,6 @@ impl Agent for Worker {
         self.schedule_last_tick(now);
         let last_due_ns = self.retry_schedules().map(|schedule| schedule.last_due_ns).max();
         self.retry_times.last_due_ns.store(last_due_ns.unwrap_or(0), Ordering::Relaxed);
-        if let Some(claimer) = &mut self.outcomes.claimer {
-            claimer.housekeep(now);
-        }
         self.outcomes.duplicates.iter_mut().for_each(|senders| senders.flush(now));
         if let OutputKind::Live { outlet, unstored } = &mut self.output.kind {
             outlet.iter_mut().for_each(|outlet| outlet.housekeep(&self.clock));

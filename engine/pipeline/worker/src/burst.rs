@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use eventstream_core::dedup::{Claim, ClaimToken};
+use eventstream_core::dedup::{Claim, ClaimToken, KeyBatch};
 use eventstream_metrics::DeadLetterReason;
 
 use super::acks::Original;
@@ -45,6 +45,7 @@ pub(super) struct Burst {
     set_end: usize,
     tokens: [Option<ClaimToken>; BURST],
     has_tokens: bool,
+    pub ids: KeyBatch,
     /// Whether any descriptor is a flow set, which counts as several events.
     pub has_sets: bool,
 }
@@ -52,7 +53,15 @@ pub(super) struct Burst {
 impl Burst {
     pub fn new() -> Box<Self> {
         let verdicts = [Verdict::Done; BURST];
-        Box::new(Self { verdicts, set_end: 0, tokens: [const { None }; BURST], has_tokens: false, has_sets: false })
+        let ids = KeyBatch::with_capacity(BURST);
+        Box::new(Self {
+            verdicts,
+            set_end: 0,
+            tokens: [const { None }; BURST],
+            has_tokens: false,
+            ids,
+            has_sets: false,
+        })
     }
 
     pub fn begin(&mut self, has_sets: bool) {
@@ -81,7 +90,7 @@ impl Burst {
                 self.tokens[index] = Some(token);
                 self.has_tokens = true;
             }
-            Claim::Pending(claim) => self.set(index, Verdict::Duplicate(Original::InFlight(claim))),
+            Claim::Pending => self.set(index, Verdict::Duplicate(Original::InFlight)),
             Claim::Done => self.set(index, Verdict::Duplicate(Original::Processed)),
             Claim::DeadLettered => self.set(index, Verdict::Duplicate(Original::DeadLettered)),
         }

@@ -3,13 +3,13 @@
 //! - **Invariant**: these three always agree. Only an event that is stored or complete keeps its id claimed.
 
 use eventstream_core::acks::{AckRequest, AckStatus};
-use eventstream_core::dedup::{ClaimToken, Claimer};
+use eventstream_core::dedup::{ClaimToken, Claimer, DedupTable};
 use eventstream_core::frame::Class;
 use eventstream_core::memory::{Event, Frames};
 use eventstream_dispatch::DroppedEvents;
 use eventstream_metrics::{Counter, Counters, LostReason};
 
-use super::acks::{Acks, Original, returned_status};
+use super::acks::{Acks, Duplicate, Original, returned_status};
 
 /// Consecutive events that wait for their outcome. An event with a claim or an ack request has a ticket of its own.
 pub(super) struct Ticket {
@@ -71,16 +71,16 @@ impl Outcomes {
         self.counters.add(counter, count.into());
         match fate {
             // A resend is treated as new.
-            Fate::Returned | Fate::Lost(_) => self.settle(token, Claimer::release),
-            _ => self.settle(token, Claimer::finish),
+            Fate::Returned | Fate::Lost(_) => self.settle(token, DedupTable::release),
+            _ => self.settle(token, DedupTable::finish),
         }
         self.acks.acknowledge(request, status);
     }
 
     #[inline]
-    pub fn settle(&self, token: Option<ClaimToken>, how: impl FnOnce(&Claimer, ClaimToken)) {
+    pub fn settle(&self, token: Option<ClaimToken>, how: impl FnOnce(&DedupTable, ClaimToken)) {
         if let (Some(token), Some(claimer)) = (token, &self.claimer) {
-            how(claimer, token);
+            how(&claimer.table, token);
         }
     }
 
@@ -90,8 +90,12 @@ impl Outcomes {
         if let Some(duplicates) = &mut self.duplicates {
             duplicates.count(event, frames.input(event), frames, frames.arrival_ns(event));
         }
-        if let (Some(request), Some(claimer)) = (self.acks.request(event, frames), &self.claimer) {
-            self.acks.duplicate(request, original, frames.view(event).topic_bytes(), claimer.table());
+        if let Some(claimer) = &self.claimer
+            && let Some(request) = self.acks.request(event, frames)
+            && let Some(key) = claimer.key(event, frames)
+        {
+            let done = self.acks.success_of(frames.view(event).topic_bytes());
+            self.acks.duplicate(Duplicate { key, original, request, done }, &claimer.table);
         }
     }
 }

@@ -33,7 +33,6 @@ pub mod admission;
 pub mod bootstrap;
 mod decoding;
 pub mod driver;
-mod ids;
 mod node;
 mod random;
 pub mod recovery;
@@ -43,5 +42,6 @@ mod storage;
 pub mod transport;
 
 pub use eventstream_replica::*;
-pub use ids::{Age, CommittedIds, Lookup};
-pub use node::{Change, Claim, Node, NodeOptions, Output, Place, Refused, Role, Stopped};
+pub use node::{
+    Age, AgreedGaps, Change, Claim, CommittedIds, Node, NodeOptions, Output, Place, Refused, Role, Stopped,
+};

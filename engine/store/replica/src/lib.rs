@@ -7,6 +7,7 @@ pub mod log;
 pub mod maintenance;
 pub mod safeguard;
 
+use eventstream_core::dedup::IdKey;
 use eventstream_core::user::UserTag;
 
 pub use directory::Directory;
@@ -31,7 +32,11 @@ pub trait Records {
     /// Calls `each` for each event that has an id, in order.
     fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(LoggedId<'_>));
     /// Returns the id under which an event is claimed. It is never stored, so it may differ after a restart.
-    fn key(&self, logged: LoggedId<'_>) -> EventId {
-        logged.id
+    fn key(&self, logged: LoggedId<'_>) -> IdKey {
+        IdKey::global(logged.id)
+    }
+    /// Returns whether the ids on a topic come from the events' producers, so that gap tracking follows them.
+    fn has_producers(&self, _topic: &[u8]) -> bool {
+        true
     }
 }

@@ -53,8 +53,6 @@ pub enum Safeguard {
     EntriesAreDated,
     /// Segments with ids inside the deduplication window are retained.
     WindowIsKept,
-    /// The id table reports a shorter window after evicting ids early.
-    ShortWindowIsReported,
     /// A new segment can be written before all entries in the previous segment are committed.
     SegmentsEndUncommitted,
     /// A leader that applies its own removal steps down.

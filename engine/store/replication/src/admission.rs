@@ -11,6 +11,8 @@
 //!   which resends it to the next leader.
 
 mod failed;
+mod late_copies;
+mod numbers;
 mod resent;
 
 use std::collections::VecDeque;
@@ -22,9 +24,10 @@ use eventstream_cluster::admission::{BatchProgress, Stage, Verdict};
 use eventstream_cluster::driver::Request;
 use eventstream_cluster::format::Sequence;
 use eventstream_cluster::transport::{Forwarded, ForwardedEvents};
-use eventstream_cluster::{Claim, EventId, Role};
+use eventstream_cluster::{Claim, CommittedIds, Role};
 use eventstream_core::acks::{Ack, AckStatus, Ended, FORWARDED};
-use eventstream_core::frame::{FLAG_ACK, FLAG_ID, FrameView, ParsedFrame, Parser, Shape, UNNAMED_TOPICS};
+use eventstream_core::dedup::IdKey;
+use eventstream_core::frame::{FLAG_ACK, FLAG_ID, ParsedFrame, Parser, Shape, UNNAMED_TOPICS};
 use eventstream_core::memory::{Event, FramePool, Peer, Route, TaggedFrame, off_data_path};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::agent::{Agent, AgentKind, Blocking, Cycle};
@@ -32,7 +35,8 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::waker::Waker;
 use eventstream_metrics::{Counter, Counters};
 
-pub use self::failed::FailedIds;
+use self::failed::FailedIds;
+use self::late_copies::LateCopies;
 use self::resent::ReceiptCheck;
 use super::batch::{EXPIRED, EncodedStatus, body_of, encode_status};
 use super::id_scope::IdScope;
@@ -57,7 +61,7 @@ pub struct AdmissionSpec {
     pub pool: FramePool,
     pub parser: Parser,
     pub scope: IdScope,
-    pub failed: FailedIds,
+    pub ids: Arc<CommittedIds>,
     /// The ring to the replication worker.
     pub ring: spsc::Producer<Event>,
     /// The ack rings from the worker and from the dead letter agent.
@@ -78,7 +82,7 @@ struct OpenBatch {
     /// The source of each event with an id. The claims and the log use the same users.
     sources: EventSources,
     /// The deduplication key of each event.
-    ids: Vec<Option<EventId>>,
+    ids: Vec<Option<IdKey>>,
     /// The numbers of the events without IDs.
     sequence: Option<Sequence>,
     receipt_check: ReceiptCheck,
@@ -109,12 +113,14 @@ impl OpenBatch {
 struct ClaimRequest {
     batch: u64,
     events: Vec<u32>,
-    ids: Vec<EventId>,
+    ids: Vec<IdKey>,
 }
 
 /// The agent that admits forwarded events on the leader.
 pub struct Admission {
     spec: AdmissionSpec,
+    failed: FailedIds,
+    late_copies: LateCopies,
     forwarded: Option<ForwardedEvents>,
     /// The open batches, in order.
     open: VecDeque<OpenBatch>,
@@ -125,7 +131,7 @@ pub struct Admission {
     claims: Answers<ClaimRequest, Vec<Claim>>,
     receipts: Answers<u64, Option<Vec<bool>>>,
     /// The event IDs whose claims have yet to be released, grouped by the raft term in which they were claimed.
-    releases: Vec<(u64, Vec<EventId>)>,
+    releases: Vec<(u64, Vec<IdKey>)>,
     waiting_events: u64,
     waiting: Arc<AtomicU64>,
     counters: Counters,
@@ -139,6 +145,8 @@ impl Admission {
         Self {
             claims: Answers::new(spec.waker.clone()),
             receipts: Answers::new(spec.waker.clone()),
+            failed: FailedIds::new(spec.ids.table.config()),
+            late_copies: LateCopies::default(),
             releases: Vec::new(),
             waiting_events: 0,
             forwarded: None,
@@ -207,28 +215,23 @@ impl Admission {
             if !status.as_ref().is_some_and(|status| status.stores_users) {
                 sources.clear_users();
             }
-            let key_of = |(index, frame): (usize, &ParsedFrame)| {
-                let view = FrameView::new(body_of(&forwarded.events, frame), frame.shape);
-                Some(self.spec.scope.key(view.id()?, sources.get(index).user, view.topic_bytes()))
-            };
-            let ids = frames.iter().enumerate().map(key_of).collect();
+            let term = status.filter(|status| status.role == Role::Leader).map(|status| status.term);
             let events = frames.len();
             self.counters.add(Counter::EVENTS_FROM_NODES, events as u64);
             count += events;
             self.waiting_events += events as u64;
-            let term = status.filter(|status| status.role == Role::Leader).map(|status| status.term);
             let have_ids = frames.iter().map(|frame| frame.shape.has(FLAG_ID));
             let without_id = have_ids.clone().filter(|has_id| !has_id).count();
             let sequence = forwarded.sequence.filter(|sequence| sequence.count as usize == without_id);
             let receipt_check = sequence.filter(|_| forwarded.is_resent).map_or(ReceiptCheck::Done, ReceiptCheck::Due);
             let progress = BatchProgress::new(have_ids, term.unwrap_or_default());
             self.last_number += 1;
-            self.open.push_back(OpenBatch {
+            let mut batch = OpenBatch {
                 number: self.last_number,
                 forwarded: Some(forwarded),
                 frames,
                 sources,
-                ids,
+                ids: vec![None; events],
                 sequence,
                 receipt_check,
                 progress,
@@ -236,7 +239,11 @@ impl Admission {
                 left: events,
                 is_claiming: false,
                 claim_at: 0,
-            });
+            };
+            if term.is_some() {
+                self.receive_ids(&mut batch);
+            }
+            self.open.push_back(batch);
             if term.is_some() { self.claim(self.open.len() - 1) } else { self.return_batch(self.open.len() - 1) }
         }
         count
@@ -284,7 +291,7 @@ impl Admission {
             for ((event, id), claim) in events.into_iter().zip(ids).zip(claims.into_iter().flatten()) {
                 match batch.progress.claimed(event as usize, claim) {
                     Verdict::Continue
-                        if claim != Claim::UnderWay && self.spec.failed.has_original(&id, arrival, self.now) =>
+                        if claim != Claim::UnderWay && self.failed.has_original(&id, arrival, self.now) =>
                     {
                         batch.end(event as usize, AckStatus::FIRST_DEAD_LETTERED);
                         failed.push(id);
@@ -414,7 +421,7 @@ impl Admission {
                 let is_logged = told.ended() == Ended::Well && told != AckStatus::RETURNED;
                 if let Some(id) = batch.ids[event as usize].filter(|_| !is_logged) {
                     if told.ended() == Ended::DeadLettered {
-                        self.spec.failed.insert(id, self.now);
+                        self.failed.insert(&id, self.now);
                     }
                     self.releases.push((batch.progress.term(), vec![id]));
                 }
@@ -482,7 +489,8 @@ impl Agent for Admission {
         })
     }
 
-    fn housekeeping(&mut self, _now: Nanos) {
+    fn housekeeping(&mut self, now: Nanos) {
+        off_data_path(|| self.failed.maintain(now));
         self.spec.pool.reclaim();
         self.spec.pool.publish_gauges();
         self.waiting.store(self.waiting_events, Ordering::Release);

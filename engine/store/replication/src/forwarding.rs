@@ -9,6 +9,7 @@
 //!   is dead-lettered if no leader responds during shutdown, or if it waited too long for the leader to check its id.
 
 use std::collections::VecDeque;
+use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -16,8 +17,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use eventstream_cluster::driver::Request;
 use eventstream_cluster::transport::Arrival;
-use eventstream_core::acks::{AckRequest, AckSender, AckStatus, Ended, REPLAY};
+use eventstream_core::acks::{self, AckRequest, AckSender, AckStatus, Ended, REPLAY};
 use eventstream_core::dead_letter::{DeadLetterSender, Sent};
+use eventstream_core::dedup::Claimer;
 use eventstream_core::frame::{Class, FLAG_ACK, FLAG_ID, ParsedFrame, Parser, Shape};
 use eventstream_core::memory::{Event, FramePool, Frames, Peer, Releaser, Route, TaggedFrame, off_data_path};
 use eventstream_core::queue::spsc;
@@ -61,6 +63,10 @@ pub struct ForwardingSpec {
     /// The frame pool for events that are dead-lettered.
     pub pool: FramePool,
     pub parser: Parser,
+    /// The table in which the dispatchers follow the numbers of frames, if gaps are tracked.
+    pub gaps: Option<Claimer>,
+    /// A number that tells this node from the others.
+    pub receiver: NonZeroU16,
     /// Set while the agent has stopped reading the rings because its buffer is full.
     pub waits: Arc<AtomicBool>,
     pub buffer_bytes: usize,
@@ -207,7 +213,11 @@ impl Forwarding {
         }
         if event.shape().has(FLAG_ID) {
             let frames = &self.spec.frames;
-            let source = EventSource { user: frames.user(event), is_datagram: frames.is_datagram(event) };
+            let is_shared = |gaps: &Claimer| Some(gaps.table.ids().has_unreplicated(&gaps.key(event, frames)?));
+            let has_unreplicated = self.spec.gaps.as_ref().and_then(is_shared) == Some(true);
+            let receiver = frames.is_datagram(event).then_some(self.spec.receiver);
+            let is_replayed = acks::is_replay(event.connection());
+            let source = EventSource { user: frames.user(event), receiver, is_replayed, has_unreplicated };
             self.filling.sources.push(self.filling.requests.len(), source);
         }
         self.filling.requests.push(self.spec.acks.request(event, &self.spec.frames));

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use eventstream_cluster::driver::{Driver, DriverOptions, StartError};
 use eventstream_cluster::transport::ForwardedEvents;
-use eventstream_cluster::{EventId, LoggedId, Records};
+use eventstream_cluster::{LoggedId, Records};
 use eventstream_config::{Config, InputTopics, TopicPattern};
-use eventstream_core::dedup::Scope;
+use eventstream_core::dedup::{IdKey, Scope};
 use eventstream_core::user::UserTag;
 use eventstream_storage::EventRecords;
 
@@ -57,12 +57,13 @@ impl IdScope {
         Self { scope: config.dedup.id_scope(), inputs: inputs.collect() }
     }
 
-    pub fn key(&self, id: [u8; 16], user: UserTag, topic: &[u8]) -> EventId {
-        let shared_topic = || {
-            let input = self.inputs.iter().find(|(_, expansion)| expansion.has(topic));
-            input.map_or(topic, |(pattern, _)| pattern.as_str().as_bytes())
-        };
-        self.scope.key(id, user, shared_topic).0
+    pub fn key(&self, id: [u8; 16], user: UserTag, topic: &[u8]) -> IdKey {
+        self.scope.key(id, user, || self.input_of(topic).map_or(topic, |pattern| pattern.as_str().as_bytes()))
+    }
+
+    /// Returns the topic pattern of the input that assigns the ids on a topic.
+    pub(super) fn input_of(&self, topic: &[u8]) -> Option<&TopicPattern> {
+        self.inputs.iter().find(|(_, expansion)| expansion.has(topic)).map(|(pattern, _)| pattern)
     }
 }
 
@@ -101,8 +102,12 @@ impl Records for ScopedRecords {
         self.records.for_each_id(records, each);
     }
 
-    fn key(&self, logged: LoggedId<'_>) -> EventId {
+    fn key(&self, logged: LoggedId<'_>) -> IdKey {
         self.scope.key(logged.id, logged.user, logged.topic)
+    }
+
+    fn has_producers(&self, topic: &[u8]) -> bool {
+        self.scope.input_of(topic).is_none()
     }
 }
 

@@ -34,7 +34,7 @@ mod proposer;
 mod sources;
 mod verify;
 
-pub use admission::{Admission, AdmissionSpec, FailedIds};
+pub use admission::{Admission, AdmissionSpec};
 pub use batch::BATCH_SLOT_BYTES;
 pub use certificates::{PeerCertificates, describe as describe_certificates, load_peers};
 pub use forwarding::{Forwarding, ForwardingSpec};

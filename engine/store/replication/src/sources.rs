@@ -2,23 +2,29 @@
 //! of 0.6.0 ignores.
 //!
 //! ```text
-//!   for each run of events with the same source:  u32 index of its first event × 2 + is_datagram │ u64 user tag
+//!   for each run of events with the same source:  u32 index of its first event × 4 + two flags │ u16 node │ u64 user tag
 //! ```
 //!
 //! Integers are big-endian. Events before the first run have the default source. An event without an id has no source,
 //! and neither starts nor ends a run.
 
+use std::num::NonZeroU16;
+
 use bytes::Bytes;
 use eventstream_core::user::UserTag;
 
-const RUN_BYTES: usize = size_of::<u32>() + UserTag::BYTES;
+const RUN_BYTES: usize = size_of::<u32>() + size_of::<u16>() + UserTag::BYTES;
 
 /// The user and the transport of an event with an id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EventSource {
     pub user: UserTag,
-    /// Whether the forwarding node has received the event in a datagram.
-    pub is_datagram: bool,
+    /// For a datagram, a number that tells the node that has received it from the others.
+    pub receiver: Option<NonZeroU16>,
+    /// Whether the event is a replayed dead letter, of either queue.
+    pub is_replayed: bool,
+    /// Whether the forwarding node has seen the same counter in the id of an event that is not replicated.
+    pub has_unreplicated: bool,
 }
 
 /// The sources of a batch's events, as runs.
@@ -50,16 +56,22 @@ impl EventSources {
     pub fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(self.runs.len() * RUN_BYTES);
         for (first, source) in &self.runs {
-            bytes.extend(((*first as u32) << 1 | u32::from(source.is_datagram)).to_be_bytes());
+            let flags = u32::from(source.has_unreplicated) << 1 | u32::from(source.is_replayed);
+            bytes.extend(((*first as u32) << 2 | flags).to_be_bytes());
+            bytes.extend(source.receiver.map_or(0, NonZeroU16::get).to_be_bytes());
             bytes.extend(source.user.to_bytes());
         }
         bytes.into()
     }
 
     pub fn decode(bytes: &[u8]) -> Self {
-        let run = |&[a, b, c, d, user @ ..]: &[u8; RUN_BYTES]| {
+        let run = |&[a, b, c, d, e, f, user @ ..]: &[u8; RUN_BYTES]| {
             let word = u32::from_be_bytes([a, b, c, d]);
-            ((word >> 1) as usize, EventSource { user: UserTag::from_bytes(user), is_datagram: word & 1 != 0 })
+            let (user, receiver) = (UserTag::from_bytes(user), NonZeroU16::new(u16::from_be_bytes([e, f])));
+            (
+                (word >> 2) as usize,
+                EventSource { user, receiver, is_replayed: word & 1 != 0, has_unreplicated: word & 2 != 0 },
+            )
         };
         Self { runs: bytes.as_chunks().0.iter().map(run).collect() }
     }
@@ -72,7 +84,12 @@ mod tests {
     #[test]
     fn only_a_change_of_the_source_takes_space() {
         let all = [(0, false), (0, true), (0, true), (u64::MAX, false), (1, true), (1, true), (0, false)];
-        let all = all.map(|(user, is_datagram)| EventSource { user: UserTag(user), is_datagram });
+        let all = all.map(|(user, is_datagram)| EventSource {
+            user: UserTag(user),
+            receiver: NonZeroU16::new(is_datagram.into()),
+            is_replayed: user > 1,
+            has_unreplicated: user == 1,
+        });
         let mut sources = EventSources::default();
         sources.push(0, all[0]);
         assert!(sources.encode().is_empty(), "TCP without users");

@@ -270,8 +270,8 @@ impl DataDirectory {
     }
 
     /// Replaces a file's contents atomically.
-    pub fn replace(&self, name: &str, text: &str) -> Result<(), StorageError> {
-        replace_file(&self.path, name, text, &self.has_failed_sync)
+    pub fn replace(&self, name: &str, contents: impl AsRef<[u8]>) -> Result<(), StorageError> {
+        replace_file(&self.path, name, contents, &self.has_failed_sync)
     }
 
     pub fn has_identity(&self) -> bool {

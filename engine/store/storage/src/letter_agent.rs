@@ -217,7 +217,7 @@ impl LetterAgent {
                 let was_claimed = was.is_some_and(|(was, _)| was.queue == LetterQueue::Failed);
                 if let (LetterQueue::Shed, true, Some(claims)) = (queue, was_claimed, claims) {
                     let view = frames.view(event);
-                    release_claim(claims, view.id(), letter.user, view.topic_bytes(), self.now);
+                    release_claim(claims, view.id(), letter.user, view.topic_bytes());
                 }
             }
             // Counts as evicted. Configuration validation normally rules this out.
@@ -292,7 +292,7 @@ impl LetterAgent {
         let now = self.now;
         let release = |letter: &super::format::RecordView<'_>| {
             if let Some(claims) = claims {
-                release_claim(claims, letter.event().id(), letter.user, letter.event().topic_bytes(), now);
+                release_claim(claims, letter.event().id(), letter.user, letter.event().topic_bytes());
             }
         };
         // Shed events have no claims to release.
@@ -415,9 +415,9 @@ impl Agent for LetterAgent {
 
 /// Releases the deduplication claim of a dead letter that is leaving the failed queue, so that its event id can be
 /// claimed again. The dead letter is either being removed or moving to the shed queue.
-fn release_claim(claims: &DedupTable, id: Option<[u8; 16]>, user: UserTag, topic: &[u8], now: Nanos) {
+fn release_claim(claims: &DedupTable, id: Option<[u8; 16]>, user: UserTag, topic: &[u8]) {
     for key in id.into_iter().flat_map(|id| Scope::all_keys(id, user, topic)) {
-        claims.release_dead_lettered(key, now);
+        claims.release_dead_letter(&key);
     }
 }
 

@@ -18,7 +18,7 @@ use super::inventory::state_files::names;
 const LOG_TARGET: &str = "eventstream::storage::restrict";
 
 /// The engine's entries in a data directory, besides the state files and `unstored-N`.
-const ENTRIES: [&str; 11] = [
+const ENTRIES: [&str; 12] = [
     "log",
     "dlq",
     "cluster",
@@ -29,6 +29,7 @@ const ENTRIES: [&str; 11] = [
     "lock",
     "run",
     "identity",
+    "ids",
     "backup",
 ];
 /// Levels below an entry, as in `log/STREAM/SEGMENT`. The limit also stops a cycle of links.

@@ -1,42 +1,52 @@
-//! Deduplication by event id.
+//! Deduplication and gap tracking by event id.
 //!
-//! The table decides whether an event's id is new, and remembers the id for a configured time window.
-//!
-//! - **Threads**: the table is shared and lock-free. Each worker accesses it through its own `Claimer`.
-//! - **Input**: ids, and the current duty cycle's timestamp.
-//! - **Output**: `Claim`s. The winner of a claim gets a token with which to record the outcome.
-//! - **Overload**: a full table evicts its oldest ids before they expire, and counts them in `evicted_early`.
-//!   `effective_window_ns` reports the shortened window. Pending claims are never evicted. If a claimer finds only
-//!   pending cells, the event is admitted without being recorded, and counted in `unremembered`. The table never
-//!   blocks, and never allocates after setup.
-//! - **Invariant**: exactly one claim of an id wins, and no later claim wins while the id is in the table.
+//! Most ids are a producer's number and a counter, so the table remembers *runs* of them for each producer.
 //!
 //! ```text
-//!     id ─ hash ─► bucket: one cache line, a ring of 8 words; an insertion is one compare-and-swap
-//!                    │ word = fingerprint, cell number, lap of the cell
-//!                    ▼
-//!                  cell: id, state, time, link to an older entry   (32 bytes, in an arena that the claimer owns,
-//!                                                                   reused oldest first)
+//!   table      the ids of a window, in stripes that a producer's number selects
+//!   stripe     the producers of one stripe, and single entries for all other ids
+//!   runs       one producer's numbers, each with its topic
+//!   progress   one producer's first and highest number, which reveal reboots and gaps
+//!   boots      the ids of a device that has rebooted
+//!   gaps       the skipped numbers that may still arrive
+//!   claims     the workers' view: ids whose events are in flight, or are dead letters
+//!   slots      the lock-free marks of the events in flight
+//!   growing    the maps, whose entries a batch of ids prefetches together
+//!   upkeep     expiry, limits and growth, off the data path
+//!   snapshot   the table as bytes, for the next run
 //! ```
+//!
+//! - **Threads**: any. A thread holds one stripe at a time, for one producer's consecutive events, so two threads meet
+//!   only if their producers share a stripe. Completing an event takes no stripe. One thread at a time does the upkeep.
+//! - **Input**: ids, and a time: the duty cycle's for the workers, and the log's in a cluster.
+//! - **Overload**: each [kind of id](upkeep) has its own limit, at which it forgets its oldest ids early.
+//! - **Invariant**: an id is known from its insertion until the window has passed, and for at most a tenth longer.
+//!   Exactly one claim of an id wins in that time, and none while another is in flight.
 
-mod arenas;
-mod bucket;
-mod cell;
+mod boots;
 mod claimer;
-mod id;
-mod layout;
-mod ring;
-mod scope;
+mod claims;
+mod flat;
+mod gaps;
+mod growing;
+mod key;
+mod prefetching;
+mod progress;
+mod runs;
+mod slots;
+mod snapshot;
+mod stripe;
 mod table;
-mod types;
+mod upkeep;
 
-#[cfg(all(test, loom_model))]
-mod models;
-#[cfg(all(test, not(loom_model)))]
+#[cfg(all(test, not(any(loom_model, shuttle_model))))]
 mod tests;
 
-pub use claimer::{Claim, Claimer};
-pub use id::EventId;
-pub use scope::Scope;
-pub use table::DedupTable;
-pub use types::{ClaimState, ClaimToken, DedupConfig, DedupError, DedupStats, Outcome, PendingClaim, Settled};
+pub use claimer::{Claimer, KeyBatch};
+pub use claims::{Claim, ClaimToken, DedupTable, Delivery, Settled};
+pub use gaps::{GapReview, SkippedNumbers};
+pub use key::{EventId, IdKey, Scope};
+pub use progress::Arrival;
+pub use snapshot::{Checkpoint, Restore};
+pub use table::{DedupConfig, IdTable};
+pub use upkeep::DedupStats;

@@ -46,6 +46,7 @@ pub use pool::{FRAME_PORT_INPUT, FramePool, PoolGauges, PoolSpec, Prefetcher, Sl
 pub use pool_memory::PoolMemory;
 pub(crate) use prefault::prefault_thread;
 pub use prefault::{THREAD_HEAP_BYTES, prefault_allocations, prefault_code};
+pub(crate) use prefetch::prefetch_lines;
 pub use prefetch::{CACHE_LINE_BYTES, prefetch};
 pub use region::{Backing, Region, are_huge_pages_forbidden};
 pub use slab::{Slab, sparse_atomics};

@@ -9,6 +9,12 @@ pub fn prefetch<T>(place: &T) {
     prefetch_at(std::ptr::from_ref(place).cast());
 }
 
+/// Prefetches `count` cache lines from `start` on, which does not have to be valid.
+#[inline]
+pub(crate) fn prefetch_lines(start: *const u8, count: usize) {
+    (0..count).for_each(|line| prefetch_at(start.wrapping_add(line * CACHE_LINE_BYTES)));
+}
+
 /// Prefetches the cache line at `address`, which does not have to be valid.
 #[inline]
 pub(super) fn prefetch_at(address: *const u8) {

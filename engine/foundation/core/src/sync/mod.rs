@@ -13,13 +13,13 @@
 mod mutation;
 
 #[cfg(not(any(loom_model, shuttle_model)))]
-pub(crate) use std::sync::{Arc, atomic};
+pub(crate) use std::sync::{Arc, Mutex, MutexGuard, atomic};
 
 #[cfg(loom_model)]
-pub(crate) use loom::sync::{Arc, atomic};
+pub(crate) use loom::sync::{Arc, Mutex, MutexGuard, atomic};
 
 #[cfg(shuttle_model)]
-pub(crate) use shuttle::sync::{Arc, atomic};
+pub(crate) use shuttle::sync::{Arc, Mutex, MutexGuard, atomic};
 
 #[cfg(not(mutate_orderings))]
 pub(crate) use atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, fence};

@@ -13,6 +13,7 @@
 //! A restart splits the start in two (`prepared`), and replaces the drain with a handover (`retired`).
 
 mod hash_seed;
+mod ids;
 pub(crate) mod plane;
 mod prepared;
 mod retired;

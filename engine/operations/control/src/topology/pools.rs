@@ -219,7 +219,7 @@ pub(super) fn other_bytes(config: &Config, agents: &[&AgentPlan], shards: usize)
     let spsc = dispatchers * workers * 2 * queue_bytes(config.queues.spsc_depth);
     let filtering = if config.topics.iter().any(Topic::is_filter) { dispatchers } else { 0 };
     let topics = TopicTable::bytes(config.topics.len()) as u64 + filtering * MATCHED_TOPICS_BYTES;
-    let dedup = DedupTable::bytes(config.dedup.capacity as usize) as u64;
+    let dedup = DedupTable::EMPTY_BYTES as u64;
     let ack_senders = u64::from(config.dispatchers) + workers + u64::from(config.storage.directory.is_some());
     let ack_bytes = Slab::<Ack>::bytes(ack_link_depth(config) as usize) as u64;
     let acks = if config.tcp.enabled { u64::from(config.tcp.agents) * ack_senders * ack_bytes } else { 0 };
@@ -244,15 +244,10 @@ pub(super) fn other_bytes(config: &Config, agents: &[&AgentPlan], shards: usize)
     queues + topics + dedup + windows + log + carries + dead_letters + cluster + PROGRAM_BYTES
 }
 
-/// Returns the memory that a cluster node needs for the ids of committed events and for events that are waiting for the
-/// leader. Both the engine and raft buffer such events.
+/// Returns the memory for the events that are waiting for the leader. Both the engine and raft buffer such events.
 fn cluster_bytes(config: &Config) -> u64 {
-    let ids = u64::from(config.dedup.capacity) * ID_BYTES;
-    config.cluster.buffer_bytes * 2 + feed_bytes(config.limits.frame_bytes as usize) as u64 + ids
+    config.cluster.buffer_bytes * 2 + feed_bytes(config.limits.frame_bytes as usize) as u64
 }
-
-/// Memory per event id: one entry in a half-full hash table, and one in the time-ordered list.
-const ID_BYTES: u64 = 2 * 24 + 24;
 
 /// Returns the memory for the links to the event log, and for each stream's buffer of unsynced records.
 fn log_bytes(config: &Config, shards: u64) -> u64 {

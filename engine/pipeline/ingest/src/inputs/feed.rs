@@ -1,9 +1,9 @@
-//! Follows the sequence numbers of a *feed*: the inputs with the same topic and id options, or all frames with ids.
+//! Follows the sequence numbers of a *feed*: the inputs with the same topic and id options.
 //!
-//! A feed has one *stream* of numbers, or one per sender, key or producer. A stream arrives over *paths*, one for each
+//! A feed has one *stream* of numbers, or one per sender or key. A stream arrives over *paths*, one for each
 //! input and sender address. A [reset](resets) starts a new *session* of the stream.
 //!
-//! - **Threads**: the ingest agents that receive the feed, or for frames the dispatchers, share its state through atomics.
+//! - **Threads**: the ingest agents that receive the feed share its state through atomics.
 //! - **Out**: [`Note`]s, which the control thread [reviews](Feed::review). A feed without gaps produces none.
 //! - **Overload**: memory is fixed. If a table or the note queue is full, messages are counted as untracked.
 //! - **Invariant**: a stream's highest position changes only by compare-and-swap, so each gap and each reset is
@@ -14,7 +14,6 @@ mod gaps;
 mod holes;
 mod path;
 mod position;
-mod producers;
 mod resets;
 mod snapshot;
 mod stream;
@@ -37,12 +36,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::fingerprints::Rings;
 use self::gaps::OpenGaps;
-pub use self::gaps::{Gap, Review, Stage, Subject};
+pub use self::gaps::{GRACE_NS, Gap, Review, Stage, Subject};
 use self::holes::Holes;
 pub use self::path::PathLoss;
 use self::path::{Context, Path};
 use self::position::{Position, after_jump, generation, generation_at, may_repeat, next_generation, offset, session};
-pub(super) use self::producers::FRAMES_KEY;
 use self::resets::{GAP_MAX, LAG_MAX, REORDER_MAX, Step};
 pub(super) use self::snapshot::FeedSnapshot;
 use self::stream::Stream;
@@ -66,7 +64,7 @@ pub(super) struct Message<'a> {
     /// Identifies the input that received it.
     pub input_key: u64,
     pub address: &'a [u8; 16],
-    /// The key or the producer, if each has its own numbers.
+    /// The key, if each has its own numbers.
     pub subject: &'a [u8],
     pub number: u64,
     /// The number of numbers that it uses up. A heartbeat has 0, and announces the next number.
@@ -74,16 +72,6 @@ pub(super) struct Message<'a> {
     pub payload: &'a [u8],
     /// Whether the number's field has only digits and spaces.
     pub is_text: bool,
-}
-
-/// The result of tracking a message.
-#[derive(Clone, Copy)]
-pub(super) struct Tracked {
-    /// The same for all copies of the message, but different when its number is reused after a reset or wrap-around.
-    pub id_seed: u64,
-    pub is_new: bool,
-    /// The length of the gap that it has reported, or 0.
-    pub gap_length: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,7 +107,7 @@ struct Rules {
     is_guessed: bool,
     is_per_sender: bool,
     has_counts: bool,
-    /// Whether each key or producer has its own stream.
+    /// Whether each key has its own stream.
     has_subjects: bool,
     /// The `reset` setting. Without it, ids change only once a steady stream has been reset or has wrapped around.
     reset: Option<bool>,
@@ -143,8 +131,6 @@ pub struct Feed {
     /// control thread, so losing a bit is harmless.
     seen: Box<[AtomicU64]>,
     words_per_stream: usize,
-    /// Only a feed of [producers] has these.
-    candidates: Box<[AtomicU64]>,
     notes: SyncSender<Note>,
     untracked: AtomicU64,
     has_lost_fill: AtomicBool,
@@ -201,7 +187,6 @@ impl Feed {
             rings: Rings::new(Table::<Path>::capacity(path_count)),
             seen: sparse_atomics(Table::<Stream>::capacity(stream_count) * words_per_stream),
             words_per_stream,
-            candidates: Box::default(),
             notes,
             untracked: AtomicU64::new(0),
             has_lost_fill: AtomicBool::new(false),
@@ -223,9 +208,10 @@ impl Feed {
         }
     }
 
-    /// Records a message, or one whose numbers cannot be read. Returns `None` if it is untracked.
+    /// Records a message, or one whose numbers cannot be read. Returns the seed of its id, or `None` if it is untracked.
+    /// The seed is the same for all copies of the message, but differs when its number is reused.
     #[inline]
-    pub(super) fn observe(&self, message: Option<&Message<'_>>) -> Option<Tracked> {
+    pub(super) fn observe(&self, message: Option<&Message<'_>>) -> Option<u64> {
         let tracked = message.filter(|message| message.count <= GAP_MAX).and_then(|message| self.track(message));
         if tracked.is_none() {
             self.untracked.fetch_add(1, Relaxed);
@@ -237,7 +223,7 @@ impl Feed {
         if bytes.is_empty() { 0 } else { xxh3_64_with_seed(bytes, self.nonce.load(Relaxed)) }
     }
 
-    fn track(&self, message: &Message<'_>) -> Option<Tracked> {
+    fn track(&self, message: &Message<'_>) -> Option<u64> {
         let (sender, subject) = (self.hash(message.address), self.hash(message.subject));
         let (index, stream) = self.streams.entry(subject ^ if self.rules.is_per_sender { sender } else { 0 })?;
         // Read as binary, digits would often be consecutive, but show a gap at each ten.
@@ -293,11 +279,9 @@ impl Feed {
                 self.remember_payload(path, span.start, message);
             }
         }
-        let mut gap_length = 0;
         // A reported gap can still be filled once the numbers are no longer trusted.
         if let Some(kind) = kind.filter(|kind| is_trusted || *kind == NoteKind::Fill) {
             if kind == NoteKind::Gap {
-                gap_length = span.start - highest - 1;
                 _ = stream.unreviewed_from.compare_exchange(0, highest + 1, Relaxed, Relaxed);
             }
             self.send(kind, (index, highest), span.clone(), message);
@@ -305,7 +289,7 @@ impl Feed {
         // A late message cannot make an earlier session wrap around.
         let is_late = matches!(step, Step::Behind(_) | Step::Straggler(_)) && session(span.start) != session(highest);
         let end = if is_late && self.rules.reset.is_none() { stream.previous.load(Relaxed) } else { Position::MAX };
-        Some(Tracked { id_seed: self.id_seed((index, stream), span.start.min(end)), is_new, gap_length })
+        Some(self.id_seed((index, stream), span.start.min(end)))
     }
 
     /// Places a message in its stream. Returns its step, the highest position before it, and the positions that it has.

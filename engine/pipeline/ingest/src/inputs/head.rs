@@ -143,7 +143,7 @@ impl Head {
         // A heartbeat has the same number as the next packet, so the count is part of the id.
         let seed =
             [sender, key, count].into_iter().flatten().fold(self.seed, |seed, part| xxh3_64_with_seed(part, seed));
-        let tracked = self.feed.as_ref().and_then(|feed| {
+        let id_seed = self.feed.as_ref().and_then(|feed| {
             let count = match count {
                 None => Some(1),
                 Some(END_OF_SESSION) => Some(0),
@@ -163,7 +163,7 @@ impl Head {
             };
             feed.observe(feed.parse(field).zip(count).map(message).as_ref())
         });
-        xxh3_128_with_seed(field, seed ^ tracked.map_or(0, |tracked| tracked.id_seed)).to_be_bytes()
+        xxh3_128_with_seed(field, seed ^ id_seed.unwrap_or(0)).to_be_bytes()
     }
 
     /// Returns the sender's address as text, or an empty slice if the topic does not include it.

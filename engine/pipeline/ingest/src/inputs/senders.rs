@@ -2,7 +2,6 @@
 //! the next run.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use eventstream_collect::decoding::{InputIdentity, unix_now_ns};
 use eventstream_collect::senders::{InputSenders, Loss, SavedList, SenderRun, SenderTable};
@@ -12,7 +11,6 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{SenderCounts, filled};
 use serde::{Deserialize, Serialize};
 
-use super::feed::{FRAMES_KEY, Feed};
 use super::{Destination, FRAME_PORT_INDEX, InputCell, InputEntry, InputReader, InputTable, InputTotals};
 
 /// The senders of one input, in the form in which they pass to the next run.
@@ -23,14 +21,10 @@ pub struct CarriedSenders {
 }
 
 impl InputEntry {
-    /// Creates the entry that has the senders of `listen.udp_port`, and the feed of all frames.
+    /// Creates the entry that has the senders of `listen.udp_port`.
     pub(super) fn of_frame_port(config: &Config) -> Self {
         let senders = InputSenders::new(config.senders.max_per_input as usize).into();
-        let producers = config.gap_tracking.enabled.then_some(config.gap_tracking.producers as usize);
-        let totals = Arc::new(InputTotals { senders, ..InputTotals::default() });
-        let entry = Self::new(&config.native_input(), totals, producers.map(Feed::of_producers).map(Arc::new));
-        entry.head.input_key.store(FRAMES_KEY, Ordering::Relaxed);
-        entry
+        Self::new(&config.native_input(), Arc::new(InputTotals { senders, ..InputTotals::default() }), None)
     }
 
     pub fn sender_counts(&self) -> SenderCounts {

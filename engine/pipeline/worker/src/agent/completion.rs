@@ -6,7 +6,7 @@
 
 use eventstream_core::acks::{AckStatus, FROM_INPUT};
 use eventstream_core::dead_letter::Sent;
-use eventstream_core::dedup::{ClaimToken, Claimer};
+use eventstream_core::dedup::{ClaimToken, DedupTable};
 use eventstream_core::fault::{self, Stage};
 use eventstream_core::memory::{Event, Frames};
 use eventstream_core::queue::spsc;
@@ -111,11 +111,11 @@ impl Worker {
         match dead_letters.send(event, (outcomes.class, reason, token), now, &mut outcomes.counters, releaser) {
             Sent::Later => {}
             Sent::Kept(token) => {
-                outcomes.settle(token, Claimer::dead_letter);
+                outcomes.settle(token, DedupTable::dead_letter);
                 outcomes.acks.acknowledge(request, AckStatus::dead_lettered(reason));
             }
             Sent::Lost(reason, token) => {
-                outcomes.settle(token, Claimer::release);
+                outcomes.settle(token, DedupTable::release);
                 outcomes.acks.acknowledge(request, AckStatus::lost(reason));
             }
         }

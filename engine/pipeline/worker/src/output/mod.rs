@@ -128,7 +128,7 @@ impl Output {
                 let Outcomes { class, counters, claimer, acks, .. } = outcomes;
                 counters.add(Counter::processed(*class), event_count);
                 if let Some(claimer) = claimer.as_ref().filter(|_| !tokens.is_empty()) {
-                    claimer.table().finish_all(tokens.iter_mut().filter_map(Option::take));
+                    tokens.iter_mut().filter_map(Option::take).for_each(|token| claimer.table.finish(token));
                 }
                 if acks.are_wanted() {
                     events.for_each(|event| acks.acknowledge(acks.request(event, frames), AckStatus::PROCESSED));

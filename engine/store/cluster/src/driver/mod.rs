@@ -39,16 +39,16 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use crossbeam_channel::{Receiver, Sender, bounded};
+use eventstream_core::dedup::IdKey;
 use tokio::sync::oneshot;
 
 use crate::Directory;
-use crate::EventId;
 use crate::Records;
 use crate::format::{FIRST_EPOCH, Receipt, Sequence, Tip};
 use crate::log::{Archive, Log, OpenError, read_identity};
 #[cfg(doc)]
 use crate::node::Node;
-use crate::node::{Change, Claim, NodeOptions, Place, Refused, Role, Stopped};
+use crate::node::{Change, Claim, CommittedIds, NodeOptions, Place, Refused, Role, Stopped};
 use crate::transport::wire::operation::What;
 use crate::transport::wire::{Hello, Membership};
 use crate::transport::{
@@ -73,6 +73,7 @@ pub struct DriverOptions {
     /// The node's data directory, initialized by [`create`](crate::create).
     pub directory: PathBuf,
     pub node: NodeOptions,
+    pub ids: Arc<CommittedIds>,
     /// Interval between ticks. An election takes on the order of a hundred ticks.
     pub tick: Duration,
     /// Listener for connections from other nodes.
@@ -105,9 +106,9 @@ pub type Answer<T> = Box<dyn FnOnce(T) + Send>;
 
 pub enum Request {
     /// See [`Node::claim`]. Events without an arrival time are treated as having just arrived.
-    Claim { ids: Vec<EventId>, arrival: Option<Arrival>, answer: Answer<Vec<Claim>> },
+    Claim { ids: Vec<IdKey>, arrival: Option<Arrival>, answer: Answer<Vec<Claim>> },
     /// See [`Node::release`].
-    Release { term: u64, ids: Vec<EventId> },
+    Release { term: u64, ids: Vec<IdKey> },
     /// See [`Node::logged`].
     Logged { events: Sequence, answer: Answer<Option<Vec<bool>>> },
     /// See [`Node::propose_forwarded`]. The response is sent once the entry's outcome is known. A refusal is sent
@@ -261,7 +262,7 @@ fn open_and_run<R: Records + Clone>(
     let hand_over_time = tick * 2 * node_options.election_ticks as u32;
     let mut settings = with_settings_of_node(settings, &node_options);
     let identity = read_identity(&disk).map_err(StartError::Open)?;
-    let mut opener = Opener::new(records, node_options);
+    let mut opener = Opener::new(records, options.ids, node_options);
     let (node, members) = match opener.open(&directory) {
         Ok(node) => {
             let members = node.state().members.clone();

@@ -18,7 +18,7 @@ use super::status::{Peer, Status};
 use crate::Directory;
 use crate::Records;
 use crate::log::{Archive, Log, OpenError, Retention};
-use crate::node::{Node, NodeOptions, Role, Stopped};
+use crate::node::{CommittedIds, Node, NodeOptions, Role, Stopped};
 use crate::transport::{Incoming, Peers, Transport};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
@@ -35,19 +35,21 @@ const REPLACE: &str =
 /// Holds the parameters needed to open and reopen a node.
 pub(crate) struct Opener<R> {
     records: R,
+    ids: Arc<CommittedIds>,
     options: NodeOptions,
     opened_at: Instant,
     pause: Duration,
 }
 
 impl<R: Records + Clone> Opener<R> {
-    pub fn new(records: R, options: NodeOptions) -> Self {
-        Self { records, options, opened_at: Instant::now(), pause: BACKOFF_MIN }
+    pub fn new(records: R, ids: Arc<CommittedIds>, options: NodeOptions) -> Self {
+        Self { records, ids, options, opened_at: Instant::now(), pause: BACKOFF_MIN }
     }
 
     pub fn open(&mut self, directory: &Path) -> Result<Node<R>, OpenError> {
         self.options.seed = self.options.seed.wrapping_add(1);
-        let node = Node::open(&mut Directory::new(directory)?, self.records.clone(), self.options.clone())?;
+        let node =
+            Node::open(&mut Directory::new(directory)?, self.records.clone(), self.ids.clone(), self.options.clone())?;
         self.opened_at = Instant::now();
         Ok(node)
     }

@@ -23,10 +23,20 @@ impl<R: Records> Node<R> {
             records.for_each_id(&entry.data, &mut |logged| {
                 saved_ids.push(logged, tip.time_ns);
                 let key = records.key(logged);
-                if lead.may_commit_id(&key, &tip) {
-                    ids.insert(key, tip.time_ns);
+                // The leader has followed the number when it received the event.
+                if !lead.has_proposed(&tip) {
+                    ids.follow(records, key, logged, tip.time_ns);
+                }
+                if lead.may_commit_id(&key, &tip)
+                    && let Some(with_payload) = ids.insert(&key, logged.payload, tip.time_ns)
+                {
+                    lead.may_commit_id(&with_payload, &tip);
                 }
             });
+        }
+        self.ids.advance(tip.time_ns);
+        if kind == Kind::Position {
+            self.apply_gaps(&entry.data, self.lead.has_proposed(&tip));
         }
         self.lead.settle(&tip, &mut self.output.settled);
         self.raft.mut_store().0.note_applied(&self.state);

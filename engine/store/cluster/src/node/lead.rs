@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
+use eventstream_core::dedup::IdKey;
 use foldhash::fast::RandomState;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, Message, MessageType};
 
+use super::committed::{Age, Lookup};
 use super::{Node, Records, Stopped};
-use crate::EventId;
 use crate::format::{Kind, POSITIONS_BYTES_MAX, Receipt, Receipts, Sequence, Stamp, State, Tip};
-use crate::ids::{Age, Lookup};
 use crate::safeguard::{Safeguard, is_enabled};
 
 /// The position of a proposed entry in the log. Another leader may later reuse the same index and offsets, so the term
@@ -96,7 +96,7 @@ pub(super) struct Lead {
     began_ns: u64,
     /// This node's first clock reading in the term.
     began_clock_ns: Option<u64>,
-    claims: HashSet<EventId, RandomState>,
+    claims: HashSet<IdKey, RandomState>,
     /// The receipts up to the last proposed entry, or `None` if none has been proposed in this term.
     receipts: Option<Receipts>,
     open: VecDeque<PendingProposal>,
@@ -109,14 +109,19 @@ pub(super) struct Lead {
 impl Lead {
     /// Returns the current log time: the time of the last entry before this term, plus the time elapsed on the leader's
     /// clock.
-    fn log_time_ns(&self, now_ns: u64) -> u64 {
+    pub fn log_time_ns(&self, now_ns: u64) -> u64 {
         let passed_ns = now_ns - self.began_clock_ns.unwrap_or(now_ns);
         if is_enabled(Safeguard::LogTime) { self.began_ns + passed_ns } else { now_ns }
     }
 
+    /// Returns whether this node has proposed the entry, and still leads its term.
+    pub fn has_proposed(&self, tip: &Tip) -> bool {
+        self.term == Some(tip.term)
+    }
+
     /// Releases the claim on an applied event's id, and returns whether the id may be recorded as committed.
-    pub fn may_commit_id(&mut self, id: &EventId, tip: &Tip) -> bool {
-        if self.term == Some(tip.term) {
+    pub fn may_commit_id(&mut self, id: &IdKey, tip: &Tip) -> bool {
+        if self.has_proposed(tip) {
             self.claims.remove(id);
         }
         is_enabled(Safeguard::ClaimsApart) || !self.claims.contains(id)
@@ -124,7 +129,7 @@ impl Lead {
 
     /// Removes the pending proposals that the applied entry resolves, and adds the successful ones to `settled`.
     pub fn settle(&mut self, tip: &Tip, settled: &mut Vec<Place>) {
-        self.admits |= self.term == Some(tip.term);
+        self.admits |= self.has_proposed(tip);
         let is_decided = |open: &mut PendingProposal| {
             if is_enabled(Safeguard::AcksByTerm) {
                 open.place.index <= tip.index
@@ -173,7 +178,7 @@ impl<R: Records> Node<R> {
 
     /// Claims an event id, which reserves the right to append that event. A stale clock reading is harmless here,
     /// because it only causes ids to be retained for longer.
-    pub fn claim(&mut self, id: &EventId, age: Age) -> Claim {
+    pub fn claim(&mut self, id: &IdKey, age: Age) -> Claim {
         let Some(term) = self.lead.term.filter(|_| self.lead.admits) else { return Claim::NotLeading };
         match self.ids.look_up(id, self.lead.log_time_ns(self.now_ns), age) {
             Lookup::Committed => Claim::Duplicate,
@@ -184,15 +189,10 @@ impl<R: Records> Node<R> {
     }
 
     /// Releases the claim for an event that will not be appended. The event may be submitted again.
-    pub fn release(&mut self, term: u64, id: &EventId) {
+    pub fn release(&mut self, term: u64, id: &IdKey) {
         if self.lead.term == Some(term) || !is_enabled(Safeguard::ClaimsApart) {
             self.lead.claims.remove(id);
         }
-    }
-
-    /// Returns how far back the leader can currently detect duplicates, in nanoseconds.
-    pub fn window_ns(&self) -> u64 {
-        self.ids.window_ns(self.lead.log_time_ns(self.now_ns))
     }
 
     /// Proposes events as a single entry. `term` is the term of their claims. `now_ns` must come from the same clock as
@@ -343,13 +343,13 @@ impl<R: Records> Node<R> {
         is_learner && matched + self.options.messages_in_flight as u64 >= self.state.tip.index && matched > 0
     }
 
-    fn check_term(&self, term: u64) -> Result<(), Refused> {
+    pub(super) fn check_term(&self, term: u64) -> Result<(), Refused> {
         let is_current =
             self.lead.term == Some(term) || (self.lead.term.is_some() && !is_enabled(Safeguard::ClaimsHaveTerms));
         if is_current && self.lead.admits { Ok(()) } else { Err(Refused::NotLeading) }
     }
 
-    fn stamp(&self, kind: Kind, events: u32) -> Vec<u8> {
+    pub(super) fn stamp(&self, kind: Kind, events: u32) -> Vec<u8> {
         Stamp { kind, events, time_ns: self.lead.log_time_ns(self.now_ns) }.encode()
     }
 

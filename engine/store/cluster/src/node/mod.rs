@@ -10,6 +10,8 @@
 //!   before any entry of the next term is applied.
 
 mod apply;
+mod committed;
+mod gaps;
 mod lead;
 mod ready;
 mod replay;
@@ -17,12 +19,15 @@ mod replay;
 mod tests;
 mod view;
 
+pub use committed::{Age, CommittedIds};
+pub use gaps::AgreedGaps;
 pub(crate) use lead::conf_change;
 pub use lead::{Change, Claim, Place, Refused};
 pub use view::Role;
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 
 use fastrand::Rng;
 use raft::eraftpb::{Message, MessageType};
@@ -31,17 +36,15 @@ use raft::{Config, RawNode, StateRole};
 use crate::Directory;
 use crate::Records;
 use crate::format::{Identity, State};
-use crate::ids::CommittedIds;
 use crate::log::{Job, Log, LogOptions, OpenError};
 use crate::safeguard::{Safeguard, is_enabled};
 use crate::storage::RaftLog;
+use committed::IdWindow;
 use lead::Lead;
 
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
     pub log: LogOptions,
-    /// Maximum number of event ids to retain. If more ids arrive within the deduplication window, the window shrinks.
-    pub ids_max: usize,
     /// Number of [`Node::tick`] calls without a leader before an election starts. Each node randomly waits up to twice
     /// this long. Use about 50: with fewer ticks, nodes often start elections simultaneously.
     pub election_ticks: usize,
@@ -116,7 +119,9 @@ pub struct Node<R> {
     state: State,
     /// The log time of the last applied entry, paired with this node's clock reading at the following tick.
     applied_at: (u64, Option<u64>),
-    ids: CommittedIds,
+    ids: IdWindow,
+    /// The log time of the last review of gaps.
+    reviewed_ns: u64,
     lead: Lead,
     unpersisted: VecDeque<Unpersisted>,
     /// The job that makes the latest vote durable, or `None` once it is durable.
@@ -127,10 +132,15 @@ pub struct Node<R> {
 }
 
 impl<R: Records> Node<R> {
-    /// Opens the node's directory. `disk` is used only during this call.
-    pub fn open(disk: &mut Directory, records: R, options: NodeOptions) -> Result<Self, OpenError> {
+    /// Opens the node's directory. `disk` is used only during this call. `ids` must have the log's window.
+    pub fn open(
+        disk: &mut Directory,
+        records: R,
+        ids: Arc<CommittedIds>,
+        options: NodeOptions,
+    ) -> Result<Self, OpenError> {
         let (mut log, commit) = Log::open(disk, options.log.clone(), options.seed)?;
-        let (state, ids) = replay::replay(&mut log, commit, &records, &options)?;
+        let (state, ids) = replay::replay(&mut log, commit, &records, ids)?;
         let (id, random) = (log.identity().node, Rng::with_seed(options.seed ^ 0x5eed));
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raft = RawNode::new(&config(id, commit, &options), RaftLog(log, state.clone()), &logger)
@@ -146,6 +156,7 @@ impl<R: Records> Node<R> {
             state,
             applied_at: (0, None),
             ids,
+            reviewed_ns: 0,
             lead: Lead::default(),
             unpersisted: VecDeque::new(),
             vote_job: None,
@@ -215,6 +226,9 @@ impl<R: Records> Node<R> {
             let ticks = *ticks;
             self.watch_disk(ticks);
         }
+        let log_time_ns = if self.leads() { self.lead.log_time_ns(self.now_ns) } else { self.state.tip.time_ns };
+        self.ids.tick(log_time_ns);
+        self.review_gaps(log_time_ns);
         self.propose_timestamp();
         self.apply_retention();
         self.process()

@@ -3,9 +3,8 @@
 use raft::eraftpb::{Message, MessageType};
 use raft::{Ready, SnapshotStatus};
 
-use super::{Node, Records, Stopped, Unpersisted};
+use super::{IdWindow, Node, Records, Stopped, Unpersisted};
 use crate::format::State;
-use crate::ids::CommittedIds;
 use crate::safeguard::{Safeguard, is_enabled};
 use crate::storage::from_raft;
 
@@ -89,7 +88,7 @@ impl<R: Records> Node<R> {
                 self.raft.on_persist_ready(persisted.ready);
                 self.raft.advance_apply_to(state.tip.index);
                 // The entries after the snapshot refill the id table.
-                self.ids = CommittedIds::new(self.options.log.window_ns, self.options.ids_max, &state.tip);
+                self.ids = IdWindow::new(self.ids.shared.clone(), &state.tip);
                 self.state = state;
             }
         }

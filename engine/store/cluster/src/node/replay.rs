@@ -1,8 +1,10 @@
 //! Rebuilds the state and the table of committed ids at startup, from checkpoints and the entries that they lack.
 
-use super::{NodeOptions, Records};
-use crate::format::State;
-use crate::ids::CommittedIds;
+use std::sync::Arc;
+
+use super::{CommittedIds, IdWindow, Records};
+use crate::LoggedId;
+use crate::format::{Kind, State};
 use crate::log::{Log, OpenError};
 use crate::safeguard::{Safeguard, is_enabled};
 
@@ -14,15 +16,20 @@ pub(super) fn replay(
     log: &mut Log,
     commit: u64,
     records: &impl Records,
-    options: &NodeOptions,
-) -> Result<(State, CommittedIds), OpenError> {
+    shared: Arc<CommittedIds>,
+) -> Result<(State, IdWindow), OpenError> {
     let mut state = log.state_before_window(commit);
-    let mut ids = CommittedIds::new(options.log.window_ns, options.ids_max, &state.tip);
+    let mut ids = IdWindow::new(shared.clone(), &state.tip);
+    let mut add = |logged: LoggedId<'_>, time_ns| {
+        let key = records.key(logged);
+        ids.follow(records, key, logged, time_ns);
+        ids.insert(&key, logged.payload, time_ns);
+    };
     while state.tip.index < commit {
         let first = state.tip.index + 1;
         for checkpoint in log.resume_checkpoints(first, commit) {
             if is_enabled(Safeguard::CheckpointsHaveIds) {
-                checkpoint.ids.iter().for_each(|(logged, time_ns)| ids.insert(records.key(logged), time_ns));
+                checkpoint.ids.iter().for_each(|(logged, time_ns)| add(logged, time_ns));
             }
             state = checkpoint.index.state;
         }
@@ -46,11 +53,16 @@ pub(super) fn replay(
             if head.events > 0 && !head.is_lost {
                 records.for_each_id(&payload, &mut |logged| {
                     saved_ids.push(logged, head.tip.time_ns);
-                    ids.insert(records.key(logged), head.tip.time_ns);
+                    add(logged, head.tip.time_ns);
                 });
+            }
+            if head.kind == Kind::Position {
+                shared.drop_reported_gaps(&payload);
             }
             log.note_applied(&state);
         }
     }
+    ids.advance(state.tip.time_ns);
+    shared.drop_stale_gaps(state.tip.time_ns);
     Ok((state, ids))
 }

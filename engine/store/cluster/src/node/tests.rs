@@ -5,11 +5,12 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 
 use super::{Claim, Node, NodeOptions};
+use crate::Age;
 use crate::format::{Checkpoint, Entry, Identity, Kind, Member, Members, Stamp, State, Tip};
-use crate::ids::Age;
 use crate::log::{Log, LogOptions, Retention, create};
 use crate::safeguard::{Safeguard, without};
 use crate::simulator::{Profile, SimulatedDisk, TestRecords, records};
+use eventstream_core::dedup::IdKey;
 
 type TestNode = Node<TestRecords>;
 
@@ -30,7 +31,7 @@ fn made(id: u64, members: Members) -> SimulatedDisk {
 }
 
 fn open(disk: &SimulatedDisk) -> TestNode {
-    Node::open(&mut disk.directory(), TestRecords, options()).unwrap()
+    Node::open(&mut disk.directory(), TestRecords, records::ids_for(&options()), options()).unwrap()
 }
 
 #[test]
@@ -91,7 +92,7 @@ fn the_last_events_of_a_quiet_stream_expire_on_time() {
 fn startup_after_a_crash_has_all_ids_and_reads_only_the_last_entries() {
     const ENTRY_BYTES: usize = 64 << 10;
     let log = LogOptions { segment_bytes: 8 << 20, retention_bytes: u64::MAX, window_ns: 1 << 40, tail_bytes: 0 };
-    let options = NodeOptions { log, ids_max: 1000, entry_bytes_max: 1 << 20, uncommitted_bytes: 1 << 20, ..options() };
+    let options = NodeOptions { log, entry_bytes_max: 1 << 20, uncommitted_bytes: 1 << 20, ..options() };
     let disk = made(1, members(&[1], &[]));
     let work = |node: &mut TestNode| {
         while let Some(job) = node.take_output().job {
@@ -101,7 +102,8 @@ fn startup_after_a_crash_has_all_ids_and_reads_only_the_last_entries() {
     // Also returns the number of bytes read.
     let start = || {
         let before = disk.read_bytes();
-        let mut node = Node::open(&mut disk.directory(), TestRecords, options.clone()).unwrap();
+        let mut node =
+            Node::open(&mut disk.directory(), TestRecords, records::ids_for(&options), options.clone()).unwrap();
         while !node.is_leader() {
             node.tick(0).unwrap();
             work(&mut node);
@@ -113,7 +115,7 @@ fn startup_after_a_crash_has_all_ids_and_reads_only_the_last_entries() {
     let ids: Vec<_> = (0..180).map(|number| records::id(1, number)).collect();
     for id in &ids {
         let events = [records::encode(&[*id], 0), records::encode(&[records::id(records::NO_ID, 0)], ENTRY_BYTES)];
-        assert!(matches!(node.claim(id, Age::default()), Claim::New { .. }));
+        assert!(matches!(node.claim(&IdKey::global(*id), Age::default()), Claim::New { .. }));
         node.propose(0, node.term(), events.concat(), 2).unwrap();
         work(&mut node);
     }
@@ -126,7 +128,7 @@ fn startup_after_a_crash_has_all_ids_and_reads_only_the_last_entries() {
     let restart = || {
         let (mut node, read_bytes) = start();
         assert_eq!(node.state().tip.next_offset, 360);
-        assert!(ids.iter().all(|id| node.claim(id, Age::default()) == Claim::Duplicate));
+        assert!(ids.iter().all(|id| node.claim(&IdKey::global(*id), Age::default()) == Claim::Duplicate));
         read_bytes
     };
     assert!(restart() < 3 << 20);

@@ -4,9 +4,10 @@
 use super::machine::Machine;
 use super::records;
 use super::world::World;
+use crate::Age;
 use crate::EventId;
-use crate::ids::Age;
 use crate::node::{Claim, Refused};
+use eventstream_core::dedup::IdKey;
 
 #[derive(Debug, Default)]
 pub struct Client {
@@ -77,7 +78,7 @@ impl World<'_> {
         let Some(node) = &mut self.machines[machine].node else { return };
         let (mut claimed, mut known, mut claimed_in) = (Vec::new(), Vec::new(), 0);
         for id in ids {
-            match node.claim(id, Age::default()) {
+            match node.claim(&IdKey::global(*id), Age::default()) {
                 Claim::New { term } => {
                     claimed_in = term;
                     claimed.push(*id);
@@ -110,17 +111,17 @@ impl World<'_> {
         let machine = &mut self.machines[machine];
         let Some(node) = machine.node.as_mut().filter(|_| machine.start == start) else { return };
         if gives_back {
-            ids.iter().for_each(|id| node.release(term, id));
+            ids.iter().for_each(|id| node.release(term, &IdKey::global(*id)));
             return;
         }
-        let (window, now_ns) = (node.window_ns(), Machine::time_of(machine.clock, self.time));
+        let now_ns = Machine::time_of(machine.clock, self.time);
         match node.propose(now_ns, term, records::encode(&ids, filler), ids.len() as u32) {
             Ok(place) => {
                 machine.proposed.insert((place.index, place.term), ids);
-                self.truth.note_window(&place, window, self.time);
+                self.truth.note_window(&place, self.profile.window * super::world::TICK, self.time);
             }
             Err(Refused::Stopped(stopped)) => panic!("{stopped}"),
-            Err(_) => ids.iter().for_each(|id| node.release(term, id)),
+            Err(_) => ids.iter().for_each(|id| node.release(term, &IdKey::global(*id))),
         }
     }
 

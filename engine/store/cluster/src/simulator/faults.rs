@@ -59,7 +59,6 @@ pub struct Profile {
     /// Maximum time to handle an event, in simulation time units (`TICK` units per tick).
     pub handler_delay: u64,
     pub window: u64,
-    pub ids_max: usize,
     pub segment_bytes: &'static [u64],
     pub retention_bytes: u64,
 }
@@ -94,7 +93,6 @@ impl Profile {
         send_interval: 8,
         handler_delay: 100 * TICK,
         window: 400,
-        ids_max: 10_000,
         segment_bytes: &[700, 2000, 10_000],
         retention_bytes: 8000,
     };
@@ -116,7 +114,6 @@ impl Profile {
         };
         NodeOptions {
             log,
-            ids_max: self.ids_max,
             election_ticks: ELECTION_TICKS,
             heartbeat_ticks: ELECTION_TICKS / 5,
             uncommitted_bytes: 8000,

@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use super::machine::Machine;
 use super::records;
 use super::world::World;
+use crate::Age;
 use crate::EventId;
 use crate::admission::{BatchProgress, Stage, Verdict};
 use crate::format::Sequence;
-use crate::ids::Age;
 use crate::node::Refused;
+use eventstream_core::dedup::IdKey;
 
 /// Maximum number of batches that a node buffers. Further batches are dropped, as datagrams would be.
 const BUFFERED_MAX: usize = 6;
@@ -163,7 +164,7 @@ impl World<'_> {
             admitted.truncate(self.random.usize(1..=admitted.len()));
             let receipt = numbered.iter().filter(|(event, _)| admitted.contains(event)).map(|(_, one)| *one).collect();
             let ids: Vec<_> = admitted.iter().map(|event| batch.events[*event]).collect();
-            let (window, now_ns) = (node.window_ns(), Machine::time_of(machine.clock, self.time));
+            let now_ns = Machine::time_of(machine.clock, self.time);
             match node.propose_forwarded(
                 now_ns,
                 open.progress.term(),
@@ -174,10 +175,8 @@ impl World<'_> {
                 Ok(place) => {
                     open.proposed = (place.index, place.term);
                     admitted.iter().for_each(|event| open.progress.set(*event, Stage::AtWorker));
-                    self.truth.note_window(&place, window, self.time);
-                    if window == self.profile.window * super::world::TICK {
-                        self.truth.note_arrival(&place, batch.arrived);
-                    }
+                    self.truth.note_window(&place, self.profile.window * super::world::TICK, self.time);
+                    self.truth.note_arrival(&place, batch.arrived);
                 }
                 Err(Refused::Stopped(stopped)) => panic!("{stopped}"),
                 Err(_) => return false,
@@ -193,12 +192,12 @@ impl World<'_> {
             let age = Age { waited_ns: self.time - batch.arrived, log_time_ns: batch.log_time_ns };
             for event in unclaimed {
                 let id = &batch.events[event];
-                match open.progress.claimed(event, node.claim(id, age)) {
+                match open.progress.claimed(event, node.claim(&IdKey::global(*id), age)) {
                     Verdict::Continue => continue,
                     Verdict::Duplicate => assert!(self.truth.has(id), "{id:?} is not a duplicate"),
                     Verdict::Expired => self.summary.expired += 1,
                     Verdict::Return { release } => {
-                        release.iter().for_each(|term| node.release(*term, id));
+                        release.iter().for_each(|term| node.release(*term, &IdKey::global(*id)));
                         return false;
                     }
                 }
@@ -213,6 +212,8 @@ impl World<'_> {
         let Some(AtLeader { leader: (at, start), progress, .. }) = batch.at_leader.take() else { return };
         let machine = &mut self.machines[at];
         let Some(node) = machine.node.as_mut().filter(|_| machine.start == start) else { return };
-        progress.at(Stage::Admitted).for_each(|event| node.release(progress.term(), &batch.events[event]));
+        progress
+            .at(Stage::Admitted)
+            .for_each(|event| node.release(progress.term(), &IdKey::global(batch.events[event])));
     }
 }

@@ -1,6 +1,11 @@
 //! The record format for simulated events.
 
+use std::sync::Arc;
+
+use eventstream_core::dedup::DedupConfig;
+
 use crate::EventId;
+use crate::{CommittedIds, NodeOptions};
 use crate::{LoggedId, Records};
 
 /// Size of the record header: padding length, offset, time and id. The padding follows the header.
@@ -64,4 +69,9 @@ impl Records for TestRecords {
             .filter(|(_, _, id)| has_id(id))
             .for_each(|(_, _, id)| each(LoggedId { id: *id, ..LoggedId::default() }));
     }
+}
+
+/// Returns an empty table for a node with these options.
+pub fn ids_for(options: &NodeOptions) -> Arc<CommittedIds> {
+    CommittedIds::new(DedupConfig { stripes: 1, ..DedupConfig::unlimited(options.log.window_ns) })
 }

@@ -169,7 +169,6 @@ needed! {
     ids_expire_by_the_time_in_the_log: LogTime, TWICE, GENERAL;
     entries_are_dated_by_the_clock_and_not_by_the_last_tick: EntriesAreDated, TWICE, PAUSING;
     nothing_younger_than_the_window_is_deleted: WindowIsKept, TWICE, Profile { retention_bytes: 25_000, window: 2000, ..GENERAL };
-    a_full_table_shortens_the_promised_window: ShortWindowIsReported, TWICE, Profile { ids_max: 20, ..GENERAL };
     a_segment_may_end_with_uncommitted_entries: SegmentsEndUncommitted, STUCK, GENERAL;
     a_removed_leader_steps_down_at_once: RemovedLeaderStepsDown, "panic", GENERAL;
     removal_is_durable_before_the_node_shuts_down: ChangesAreConfirmed, STUCK, SHRINKING;

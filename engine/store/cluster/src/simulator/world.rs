@@ -417,7 +417,7 @@ impl<'p> World<'p> {
             let retention = Retention { bytes: options.log.retention_bytes / 2, age_ns: None };
             let _ = Log::trim(&mut disk, options.log.clone(), retention, 0);
         }
-        let opened = Node::open(&mut disk, TestRecords, options);
+        let opened = Node::open(&mut disk, TestRecords, super::records::ids_for(&options), options);
         machine.disk.stop_in(None);
         match opened {
             Ok(node) => {

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use super::wire::Waited;
-use crate::ids::Age;
+use crate::node::Age;
 
 /// Maximum assumed clock drift between two nodes: one part in this many. NTP slews a clock at no more than half that
 /// rate.

@@ -3,10 +3,12 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use eventstream_cluster::format::{HEAD_BYTES, HEADER_BYTES, Head, Kind, Tip};
-use eventstream_cluster::{EventId, Log, LogOptions, LoggedId, NodeOptions, Records};
+use eventstream_cluster::{CommittedIds, EventId, Log, LogOptions, LoggedId, NodeOptions, Records};
+use eventstream_core::dedup::DedupConfig;
 
 /// Size of a test record: an offset, a timestamp and an id.
 pub const RECORD_BYTES: usize = 32;
@@ -35,11 +37,14 @@ pub fn record(id: &EventId) -> Vec<u8> {
 }
 
 /// Returns node options for tests. Use small segments so that a short run creates many.
+pub fn ids_for(options: &NodeOptions) -> Arc<CommittedIds> {
+    CommittedIds::new(DedupConfig::unlimited(options.log.window_ns))
+}
+
 pub fn options(segment_bytes: u64) -> NodeOptions {
     let window_ns = 600_000_000_000;
     NodeOptions {
         log: LogOptions { segment_bytes, retention_bytes: 1 << 30, window_ns, tail_bytes: 16 << 10 },
-        ids_max: 1 << 20,
         election_ticks: 50,
         heartbeat_ticks: 10,
         uncommitted_bytes: 1 << 20,

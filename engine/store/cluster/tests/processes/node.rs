@@ -25,6 +25,7 @@ use eventstream_cluster::bootstrap::{self, BootstrapOptions};
 use eventstream_cluster::driver::{Answer, Applied, Driver, DriverOptions, Handle, Proposed, Request};
 use eventstream_cluster::transport::{Arrival, ForwardedEvents};
 use eventstream_cluster::{Change, Claim, EventId};
+use eventstream_core::dedup::IdKey;
 
 use crate::cluster::{NODES, PEER_PORT, TEST_PORT};
 use crate::common::{self, Follower, Plain, RECORD_BYTES, record};
@@ -39,6 +40,7 @@ fn options(setup: &str, applied: Applied) -> DriverOptions {
     }
     DriverOptions {
         directory: directory.into(),
+        ids: common::ids_for(&node),
         node,
         tick: Duration::from_millis(5),
         listener: TcpListener::bind((host, PEER_PORT)).unwrap(),
@@ -220,7 +222,7 @@ fn change(handle: &Handle, change: Change) -> String {
 /// Appends the events that are not yet in the log. Returns `+` for each id that is now committed and `-` for the
 /// others.
 fn send(handle: &Handle, ids: Vec<EventId>) -> String {
-    let asked = ids.clone();
+    let asked = ids.iter().copied().map(IdKey::global).collect();
     let claims = ask(handle, |answer| Request::Claim { ids: asked, arrival: None, answer }).unwrap_or_default();
     let claimed: BTreeMap<EventId, u64> = ids
         .iter()
@@ -240,7 +242,8 @@ fn send(handle: &Handle, ids: Vec<EventId>) -> String {
         }) {
             Some(Proposed::Replicated(_)) => true,
             Some(Proposed::Refused(_)) => {
-                let _ = handle.ask(Request::Release { term: *term, ids: claimed.keys().copied().collect() });
+                let _ = handle
+                    .ask(Request::Release { term: *term, ids: claimed.keys().copied().map(IdKey::global).collect() });
                 false
             }
             Some(Proposed::TermLost) | None => false,

@@ -12,16 +12,17 @@ use eventstream_cluster::driver::{Driver, DriverOptions, Proposed, Request, Star
 use eventstream_cluster::format::{IDENTITY_FILE, Identity, Member, State, Tip, epoch_of};
 use eventstream_cluster::recovery::Survivor;
 use eventstream_cluster::{Age, Claim, Job, Node, Place, create, transport};
+use eventstream_core::dedup::IdKey;
 use tempfile::TempDir;
 
-use crate::common::{Follower, Plain, options, record};
+use crate::common::{Follower, Plain, ids_for, options, record};
 
 const TICK_NS: u64 = 1_000_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn open(directory: &Path) -> Node<Plain> {
     let mut disk = Directory::new(directory).unwrap();
-    Node::open(&mut disk, Plain, options(4096)).unwrap()
+    Node::open(&mut disk, Plain, ids_for(&options(4096)), options(4096)).unwrap()
 }
 
 /// Runs disk jobs on a separate thread, as in production.
@@ -85,12 +86,12 @@ fn committed_ids_are_remembered_after_a_restart() {
     let term = lead(&mut node, &disk);
     for number in 0..200u8 {
         let id = [number; 16];
-        assert_eq!(node.claim(&id, Age::default()), Claim::New { term });
-        assert_eq!(node.claim(&id, Age::default()), Claim::UnderWay);
+        assert_eq!(node.claim(&IdKey::global(id), Age::default()), Claim::New { term });
+        assert_eq!(node.claim(&IdKey::global(id), Age::default()), Claim::UnderWay);
         let place = node.propose(200 * TICK_NS, term, record(&id), 1).unwrap();
         assert_eq!(place.first_offset, u64::from(number));
         assert_eq!(disk.work(&mut node), [place]);
-        assert_eq!(node.claim(&id, Age::default()), Claim::Duplicate);
+        assert_eq!(node.claim(&IdKey::global(id), Age::default()), Claim::Duplicate);
     }
     let tip = node.state().tip;
     drop((node, disk));
@@ -99,7 +100,7 @@ fn committed_ids_are_remembered_after_a_restart() {
     // The last entry is known to be committed only after the node is re-elected.
     assert!(node.state().tip.index >= tip.index - 1);
     lead(&mut node, &disk);
-    assert!((0..200).all(|number| node.claim(&[number; 16], Age::default()) == Claim::Duplicate));
+    assert!((0..200).all(|number| node.claim(&IdKey::global([number; 16]), Age::default()) == Claim::Duplicate));
     assert_eq!(node.state().tip.next_offset, 200);
 }
 
@@ -157,6 +158,7 @@ fn start(directory: &Path) -> Result<(Driver, Receiver<(u64, u8)>), StartError> 
     let options = DriverOptions {
         directory: directory.to_owned(),
         node: options(4096),
+        ids: ids_for(&options(4096)),
         tick: Duration::from_millis(1),
         listener: TcpListener::bind("127.0.0.1:0").unwrap(),
         address: "127.0.0.1:7000".into(),

@@ -59,7 +59,7 @@ impl Manifest {
     pub fn write(&mut self, backup: &DataDirectory) -> Result<(), StorageError> {
         self.version = VERSION;
         self.checksum = Some(self.actual_checksum());
-        backup.replace(MANIFEST, &serde_json::to_string_pretty(self).unwrap_or_default())
+        backup.replace(MANIFEST, serde_json::to_string_pretty(self).unwrap_or_default())
     }
 
     fn actual_checksum(&self) -> u32 {

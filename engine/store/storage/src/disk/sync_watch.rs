@@ -105,11 +105,11 @@ impl DiskFile for SyncWatch<Box<dyn DiskFile>> {
 pub(crate) fn replace_file(
     directory: &Path,
     name: &str,
-    text: &str,
+    contents: impl AsRef<[u8]>,
     has_failed_sync: &Arc<AtomicBool>,
 ) -> Result<(), StorageError> {
     let path = directory.join(name);
     let disk: &dyn Disk =
         &SyncWatch::<Arc<dyn Disk>> { inner: Arc::new(RealDisk), has_failed: has_failed_sync.clone() };
-    disk.replace(&path, text.as_bytes()).map_err(StorageError::at(&path, "write"))
+    disk.replace(&path, contents.as_ref()).map_err(StorageError::at(&path, "write"))
 }

@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use eventstream_core::clock::unix_now;
-use eventstream_core::dedup::{EventId, Scope};
+use eventstream_core::dedup::{IdKey, Scope};
 use eventstream_core::runtime::waker::Waker;
 
 use super::{LetterAgent, LetterAgentSpec};
@@ -26,7 +26,7 @@ type LetterCommand = Box<dyn FnOnce(&mut LetterAgent) + Send>;
 /// Dead letters to purge, each with the keys of its claim.
 struct Purge {
     queue: LetterQueue,
-    letters: Vec<(Position, Option<[EventId; 2]>)>,
+    letters: Vec<(Position, Option<[IdKey; 2]>)>,
 }
 
 /// A handle for sending commands to the dead letter agent.
@@ -199,7 +199,7 @@ impl LetterAgent {
             if removed.map_err(failure)? {
                 purged += 1;
                 if let (Some(claims), Some(keys)) = (claims, keys) {
-                    keys.iter().for_each(|key| _ = claims.release_dead_lettered(*key, self.now));
+                    keys.iter().for_each(|key| claims.release_dead_letter(key));
                 }
             }
         }

@@ -3,7 +3,7 @@
 use DeadLetterReason::{LinkFull, Rejected};
 use eventstream_core::acks::{Ack, AckLink, AckStatus, AcksWanted};
 use eventstream_core::counters::{DeadLetterReason, LostReason};
-use eventstream_core::dedup::{Claim, ClaimState, Claimer, DedupConfig, EventId};
+use eventstream_core::dedup::{Claim, DedupConfig, Delivery, IdKey, Settled};
 use eventstream_core::frame::{Class, FLAG_ACK, FrameHeader, Priority, encode};
 use eventstream_core::memory::{Event, FramePool, Peer, PoolSpec, Region, Route};
 use eventstream_core::runtime::waker::Waker;
@@ -157,21 +157,24 @@ impl Stage {
     }
 }
 
-fn claims() -> (Arc<DedupTable>, Claimer) {
-    let config = DedupConfig { capacity: 4096, window_ns: u64::MAX >> 8, claimers: 1 };
-    let (table, mut claimers) = DedupTable::new(config).unwrap();
-    (table, claimers.remove(0))
+fn claims() -> Arc<DedupTable> {
+    DedupTable::new(DedupConfig::unlimited(u64::MAX >> 8))
 }
 
-fn claim(claimer: &mut Claimer, id: u64) -> ClaimToken {
-    match claimer.claim(EventId(u128::from(id).to_be_bytes()), 1) {
+fn key(id: u64) -> IdKey {
+    IdKey::global(u128::from(id).to_be_bytes())
+}
+
+fn claim(table: &DedupTable, id: u64) -> ClaimToken {
+    match table.claim(key(id), Delivery::Other, 1) {
         Claim::Won(token) => token,
         met => panic!("{id}: {met:?}"),
     }
 }
 
-fn state(table: &DedupTable, id: u64) -> Option<ClaimState> {
-    table.lookup(EventId(u128::from(id).to_be_bytes()), 1)
+/// Returns `None` while the claim is pending.
+fn state(table: &DedupTable, id: u64) -> Option<Settled> {
+    table.watch(&key(id))
 }
 
 #[test]
@@ -254,10 +257,10 @@ fn full_disk_accepts_dead_letters_until_the_reserve_is_used() {
 #[test]
 fn eviction_releases_claims() {
     let fixture = Fixture { bytes: 1 << 20, ..Fixture::new() };
-    let (table, mut claimer) = claims();
+    let table = claims();
     let mut stage = fixture.start(Some(table.clone()));
     for id in 0..2000 {
-        let token = claim(&mut claimer, id);
+        let token = claim(&table, id);
         // Shed events must not evict claimed dead letters or release their claims.
         stage.send_claimed(id, 1000, Rejected, Some(token)).unwrap();
         stage.send(id, 1000, LinkFull).unwrap();
@@ -267,7 +270,7 @@ fn eviction_releases_claims() {
     let (held, _) = stage.held();
     assert!(held < 1000, "{held}");
     for id in 0..2000 {
-        let expected = (id >= 2000 - held).then_some(ClaimState::DeadLettered);
+        let expected = Some(if id >= 2000 - held { Settled::DeadLettered } else { Settled::Released });
         assert_eq!(state(&table, id), expected, "{id} of the last {held}");
     }
 }
@@ -293,30 +296,30 @@ fn full_link_applies_backpressure() {
 #[test]
 fn event_completes_once_its_dead_letter_is_durable() {
     let fixture = Fixture::new();
-    let (table, mut claimer) = claims();
+    let table = claims();
     let mut stage = fixture.start(Some(table.clone()));
     let rejected = AckStatus::dead_lettered(Rejected);
     fixture.disk.faults().fail_syncs(2);
     stage.asks = true;
-    stage.send_claimed(1, 10, Rejected, Some(claim(&mut claimer, 1))).unwrap();
+    stage.send_claimed(1, 10, Rejected, Some(claim(&table, 1))).unwrap();
     stage.send(2, 10, LinkFull).unwrap();
     stage.asks = false;
-    stage.send_claimed(3, 10, Rejected, Some(claim(&mut claimer, 3))).unwrap();
+    stage.send_claimed(3, 10, Rejected, Some(claim(&table, 3))).unwrap();
     stage.step();
     // The syncs of both queues have failed.
     assert_eq!(stage.told(), []);
-    assert_eq!([1, 3].map(|id| state(&table, id)), [Some(ClaimState::Pending); 2]);
+    assert_eq!([1, 3].map(|id| state(&table, id)), [None; 2]);
     stage.step();
     assert_eq!(stage.told(), [(1, rejected), (2, AckStatus::dead_lettered(LinkFull))]);
-    assert_eq!([1, 3].map(|id| state(&table, id)), [Some(ClaimState::DeadLettered); 2]);
+    assert_eq!([1, 3].map(|id| state(&table, id)), [Some(Settled::DeadLettered); 2]);
     // A dead letter that is too large for a segment counts as evicted.
     stage.asks = true;
-    let token = claim(&mut claimer, 4);
+    let token = claim(&table, 4);
     let small = Fixture { buffer_bytes: 1000, ..Fixture::new() };
     stage.agent.spec.failed = small.open(LetterQueue::Failed);
     stage.send_claimed(4, 1000, Rejected, Some(token)).unwrap();
     stage.step();
-    assert_eq!((stage.told(), state(&table, 4)), (vec![(4, rejected)], None));
+    assert_eq!((stage.told(), state(&table, 4)), (vec![(4, rejected)], Some(Settled::Forgotten)));
     stage.assert_balanced();
 }
 

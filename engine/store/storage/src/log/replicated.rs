@@ -250,7 +250,8 @@ mod tests {
     use super::super::super::testing::frame;
     use super::super::index::Wanted;
     use super::*;
-    use eventstream_cluster::{LogOptions, Node, NodeOptions, create};
+    use eventstream_cluster::{CommittedIds, LogOptions, Node, NodeOptions, create};
+    use eventstream_core::dedup::DedupConfig;
     use eventstream_core::frame::{Class, LENGTH_BYTES};
     use eventstream_core::user::UserTag;
     use eventstream_replica::format::{Identity, Member, State};
@@ -261,7 +262,6 @@ mod tests {
     fn options() -> NodeOptions {
         NodeOptions {
             log: LogOptions { segment_bytes: 4096, retention_bytes: 40_000, window_ns: 0, tail_bytes: 2000 },
-            ids_max: 100,
             election_ticks: 10,
             heartbeat_ticks: 2,
             uncommitted_bytes: 1 << 20,
@@ -291,7 +291,8 @@ mod tests {
 
         fn open(scratch: &TempDir, options: NodeOptions) -> Self {
             let mut disk = Directory::new(scratch.path()).unwrap();
-            let node = Node::open(&mut disk, EventRecords { epoch: 1 }, options).unwrap();
+            let ids = CommittedIds::new(DedupConfig::unlimited(options.log.window_ns));
+            let node = Node::open(&mut disk, EventRecords { epoch: 1 }, ids, options).unwrap();
             let mut this = Self { node, disk, ticks: 0 };
             while !this.node.is_leader() {
                 this.tick();

@@ -148,7 +148,7 @@ impl Runs {
     }
 
     fn save(&self, state: &mut RunsState) -> Result<(), StorageError> {
-        let written = replace_file(&self.directory, FILE, &RUNS.encode(&state.file), &self.has_failed_sync);
+        let written = replace_file(&self.directory, FILE, RUNS.encode(&state.file), &self.has_failed_sync);
         match &written {
             Ok(()) => {
                 state.saved = Some(state.file.clone());

@@ -8,6 +8,7 @@ use eventstream_subscribe::Message;
 
 use super::restart::connections;
 use super::{ControlPlane, ControlState, Drained, pipeline, reporting};
+use crate::engine::ids::IdKeeper;
 
 const LOG_TARGET: &str = "eventstream::engine::shared::drain";
 
@@ -70,6 +71,9 @@ impl ControlPlane {
         guarded.pipeline.interface.refuse();
         pipeline::save_replicated_positions(&self.services);
         let mut drained = self.drain_stages(guarded);
+        // After a failed drain, the table may hold ids of events that are not in the log.
+        let ids = guarded.pipeline.background.ids.take().filter(|_| self.unstored_count(&drained) == 0);
+        ids.into_iter().for_each(IdKeeper::save);
         if let count @ 1.. = guarded.restarts.interrupted_count() {
             drained.report.shutdown_losses.push(format!("the last messages of {count} TCP senders that kept sending"));
         }
@@ -85,6 +89,11 @@ impl ControlPlane {
         let lost_count = self.lost_count(&guarded.losses_before);
         report.shutdown_losses = self.describe_losses(&report, &guarded.losses_before, lost_count, outcome.losses);
         Drained { report, lost_count, lost_slots: self.observers.log_lost_slots(outcome.is_complete) }
+    }
+
+    /// Returns the number of events that a drain has neither completed nor left to the next run.
+    pub(super) fn unstored_count(&self, drained: &Drained) -> u64 {
+        drained.report.ledger.events.in_flight + drained.lost_count + self.observers.spools.control.lost_count()
     }
 
     fn lost_count(&self, before: &LossCounts) -> u64 {

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::net::TcpListener;
+use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
@@ -13,9 +14,10 @@ use eventstream_cluster::Directory;
 use eventstream_cluster::bootstrap::{self, BootstrapOptions, FIRST_EPOCH};
 use eventstream_cluster::driver::DriverOptions;
 use eventstream_cluster::transport::{ForwardedEvents, PROTOCOL, PeerTls, UserSupport};
-use eventstream_cluster::{LogOptions, NodeOptions, read_identity};
+use eventstream_cluster::{CommittedIds, LogOptions, NodeOptions, read_identity};
 use eventstream_config::{Config, DedupScope};
 use eventstream_core::acks::{AckSender, AckStatus, AcksWanted};
+use eventstream_core::dedup::Claimer;
 use eventstream_core::frame::{Class, Priority, Transport};
 use eventstream_core::memory::Event;
 use eventstream_core::queue::spsc;
@@ -25,8 +27,8 @@ use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_dispatch::{Link, ReplicatedRoute, SpillPool};
 use eventstream_metrics::Counter;
 use eventstream_replication::{
-    Admission, AdmissionSpec, ENTRY_BYTES_MIN, FailedIds, Forwarding, ForwardingSpec, IdScope, NAME, NodeLink,
-    PipelineState, Proposer, ScopedRecords, Topics,
+    Admission, AdmissionSpec, ENTRY_BYTES_MIN, Forwarding, ForwardingSpec, IdScope, NAME, NodeLink, PipelineState,
+    Proposer, ScopedRecords, Topics,
 };
 use eventstream_storage::format::event_bytes;
 use eventstream_storage::log::View;
@@ -36,7 +38,7 @@ use eventstream_worker::{Handlers, Output, QueueGauge, Worker, WorkerSpec};
 use super::acks::ClusterAcks;
 use super::cluster_address::listen_address;
 use super::observe::Edge;
-use super::{Assembly, Context, PlacedAgent, workers};
+use super::{Assembly, Context, PlacedAgent, deduplication, workers};
 use crate::engine::EngineError;
 use crate::topology::{ADMISSION, CLUSTER_RETRY, FORWARDING, Role, cluster_spill};
 
@@ -65,6 +67,9 @@ pub(super) fn worker_index(context: &Context<'_>) -> usize {
 pub(super) struct Clustering {
     pub topics: Topics,
     pub node: NodeLink,
+    pub ids: Arc<CommittedIds>,
+    /// The table in which the dispatchers follow the numbers of frames.
+    pub gaps: Option<Claimer>,
     listener: TcpListener,
     tls: Option<PeerTls>,
     view: ReplicatedView,
@@ -104,6 +109,8 @@ impl Clustering {
             listener,
             tls: certificates.map(|certificates| node.use_tls(certificates)),
             node,
+            ids: CommittedIds::new(deduplication::table_config(config)),
+            gaps: None,
             view: ReplicatedView::new(disk, directory.join(NAME), &config.cluster.stream, FIRST_EPOCH),
             rings: Vec::new(),
             waits: Arc::default(),
@@ -140,7 +147,7 @@ impl Clustering {
         readers: Option<LogReaders>,
         handlers: &mut dyn Handlers,
     ) -> Result<(RunnerHandle, ClusterNode), EngineError> {
-        let Self { node, listener, tls, view, rings, waits, .. } = self;
+        let Self { node, ids, gaps, listener, tls, view, rings, waits, .. } = self;
         let waker = context.cluster_runner.waker.clone();
         let config = context.config;
         let (pipeline, (sender, forwarded)) = (PipelineState::default(), channel());
@@ -155,7 +162,7 @@ impl Clustering {
             pool: assembly.pool(ADMISSION)?,
             parser: parser.clone(),
             scope: IdScope::new(config),
-            failed: FailedIds::new(&config.dedup),
+            ids: ids.clone(),
             ring,
             acks: acks.admission,
             places: IN_FLIGHT_MAX,
@@ -201,6 +208,8 @@ impl Clustering {
             dead_letters: assembly.disk_letter_sender(context, NAME),
             pool: assembly.pool(FORWARDING)?,
             parser,
+            gaps,
+            receiver: NonZeroU16::MIN.saturating_add((config.cluster.node.unwrap_or_default() % 65_521) as u16),
             waits,
             buffer_bytes: config.cluster.buffer_bytes as usize,
             state: context.run.state.clone(),
@@ -237,6 +246,7 @@ impl Clustering {
         let options = DriverOptions {
             directory: context.run.directory_in_use().map(|path| path.join(NAME)).unwrap_or_default(),
             node: node_options(config, entry_bytes_max),
+            ids,
             tick: config.cluster.election_timeout / ELECTION_TICKS,
             listener,
             address: config.cluster.own_address().unwrap_or_default().to_owned(),
@@ -264,7 +274,6 @@ fn node_options(config: &Config, entry_bytes_max: usize) -> NodeOptions {
             window_ns: config.dedup.window.as_nanos() as u64,
             tail_bytes: TAIL_BYTES,
         },
-        ids_max: config.dedup.capacity as usize,
         election_ticks: ELECTION_TICKS as usize,
         heartbeat_ticks: HEARTBEAT_TICKS,
         uncommitted_bytes: UNCOMMITTED_BYTES,

@@ -1,113 +1,199 @@
-//! Creates the deduplication table, and fills it with the ids that a predecessor saved or that are in the log.
+//! Creates the tables of event ids, and fills them with the ids that an earlier run has saved or stored.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use eventstream_cluster::CommittedIds;
 use eventstream_config::{Config, Input};
-use eventstream_core::dedup::{Claimer, DedupConfig, DedupTable, Outcome, Scope};
+use eventstream_core::dedup::{Claimer, DedupConfig, DedupTable, EventId, Restore, Scope};
 use eventstream_core::frame::{Priority, Transport};
 use eventstream_core::runtime::clock::{Nanos, unix_now};
 use eventstream_dispatch::id_loader::{DedupRules, IdLoader};
-use eventstream_handover::state::{SavedDedup, SavedIds};
+use eventstream_handover::state::{FormerDedup, State};
 use eventstream_storage::format::Contents;
-use eventstream_storage::log::EventLog;
+use eventstream_storage::log::{EventLog, Start, View};
 
 use super::Context;
 use super::logging::Logging;
 use super::topics::claiming;
 use crate::engine::EngineError;
-use crate::topology::{Plan, Role};
+use crate::engine::ids::IdKeeper;
+use crate::engine::ids::file::IdFile;
+use crate::engine::ids::saved::{self, Header, SavedIds};
 
 const LOG_TARGET: &str = "eventstream::engine::logging";
+/// Maximum number of records from before the window that a start reads, to keep the producers' highest numbers.
+const OLD_RECORDS_MAX: u64 = 1 << 22;
 
-/// Allocates the table, and returns one claimer for each worker that deduplicates.
-pub(super) fn allocate(config: &Config, plan: &Plan) -> Result<Vec<Claimer>, EngineError> {
-    let claiming = claiming(config);
-    let workers = plan.agents().filter(|agent| matches!(agent.role, Role::Worker(class) if claiming[class as usize]));
-    let (dedup, claimers) = (&config.dedup, workers.count());
-    if claimers == 0 {
-        return Ok(Vec::new());
+pub(super) fn table_config(config: &Config) -> DedupConfig {
+    let limit = |configured: Option<u32>| configured.map_or(u64::MAX, u64::from);
+    let host = rustix::system::sysinfo();
+    DedupConfig {
+        capacity: limit(config.dedup.capacity),
+        memory_bytes: config.share_of_limit(1, host.totalram * u64::from(host.mem_unit)),
+        producers: if config.gap_tracking.enabled { limit(config.gap_tracking.producers) } else { 0 },
+        // Without a log, an event is usually complete at the end of its burst.
+        in_flight_max: if config.storage.directory.is_some() || config.has_windows() { usize::MAX } else { 2048 },
+        ..DedupConfig::unlimited(config.dedup.window.as_nanos() as Nanos)
     }
-    let config =
-        DedupConfig { capacity: dedup.capacity as usize, window_ns: dedup.window.as_nanos() as Nanos, claimers };
-    let table = DedupTable::new(config);
-    Ok(table.map_err(|error| EngineError(format!("cannot allocate the deduplication table: {error}")))?.1)
 }
 
-/// Returns the claimers of a table that has the ids from earlier runs.
-pub(super) fn claimers(
-    context: &Context<'_>,
-    reserved: Option<Vec<Claimer>>,
-    previous: Option<(SavedDedup, SavedIds)>,
-    log: Option<&Logging>,
-) -> Result<Vec<Claimer>, EngineError> {
-    let config = context.config;
-    let mut claimers = reserved.map_or_else(|| allocate(config, &context.run.plan), Ok)?;
-    let scope = config.dedup.id_scope();
-    // Ids of another scope match no client's event. They are still inserted, because those of inputs stay valid.
-    let is_complete = previous.as_ref().is_some_and(|(saved, _)| {
-        let inherit = |secret| Scope::inherit_secret(secret, saved.secret.is_some());
-        let has_scope = saved.topic_secret.or(saved.secret).map_or(scope == Scope::Global, inherit);
-        has_scope && saved.settings == describe(config).settings
-    });
-    if let Some((_, ids)) = previous.filter(|_| !claimers.is_empty()) {
-        let now = context.run.clock.now();
-        for (id, claimed_ns, outcome) in ids.into_sorted() {
-            claimers[0].insert_at(id, claimed_ns.min(now), outcome);
+/// Allocates the workers' table, if anything uses it.
+pub(super) fn allocate(config: &Config) -> Option<Claimer> {
+    let is_used = claiming(config).contains(&true) || config.gap_tracking.enabled;
+    is_used.then(|| Claimer { table: DedupTable::new(table_config(config)), scope: config.dedup.id_scope() })
+}
+
+/// What a start must read from the event log.
+enum Missing {
+    Nothing,
+    DeadLetters,
+    /// The dead letters, and the records that were stored after this header's snapshot had begun.
+    Tail(Header),
+    /// The dead letters and the records of a whole window.
+    Window {
+        has_numbers: bool,
+    },
+}
+
+/// The tables to fill, and the sources of their ids.
+pub(super) struct Restoring<'a> {
+    pub context: &'a Context<'a>,
+    pub claimer: &'a Claimer,
+    pub cluster: Option<Arc<CommittedIds>>,
+    pub log: Option<&'a Logging>,
+}
+
+impl Restoring<'_> {
+    /// Fills the tables. Call this before any other use of an id.
+    pub fn restore(self, previous: Option<&mut State>) -> Result<IdKeeper, EngineError> {
+        let settings = saved::settings(self.context.config);
+        let file = self.log.map(|log| IdFile::new(log.directory(), views(log).collect()));
+        let (former, bytes) = previous.map(|it| (it.dedup.take(), std::mem::take(&mut it.ids))).unwrap_or_default();
+        let handed_over = match former {
+            Some(former) => self.take_over_former(&former, &bytes, &settings),
+            None => SavedIds::decode(bytes).and_then(|saved| self.take_over(&saved, &settings)),
+        };
+        let missing = handed_over.or_else(|| self.resume(file.as_ref()?.read()?, &settings));
+        if let Some(log) = self.log {
+            self.load(log, missing.unwrap_or(Missing::Window { has_numbers: false }))?;
         }
+        Ok(IdKeeper::new(self.claimer.table.clone(), self.cluster, self.context.run.clock.clone(), settings, file))
     }
-    let mut claimers: Vec<_> = claimers.into_iter().map(|claimer| claimer.with_scope(scope)).collect();
-    if let Some(log) = log.filter(|_| !is_complete && !claimers.is_empty()) {
-        load_ids(context, log, &mut claimers[0])?;
+
+    fn take_over(&self, saved: &SavedIds, settings: &str) -> Option<Missing> {
+        let has_dead_letters = self.log.is_some();
+        self.fill(saved, Restore { elapsed_ns: 0, is_current: true, has_ids: true, has_dead_letters })?;
+        Some(if saved.header.settings == settings { Missing::Nothing } else { Missing::Window { has_numbers: true } })
     }
-    Ok(claimers)
+
+    /// Takes over from release 0.6.0, which saves each id with its time and whether it is a dead letter.
+    fn take_over_former(&self, former: &FormerDedup, bytes: &[u8], settings: &str) -> Option<Missing> {
+        let has_scope = former.topic_secret.map_or(self.claimer.scope == Scope::Global, Scope::inherit_secret);
+        let now = self.context.run.clock.now();
+        let decode = |entry: &[u8; 25]| {
+            let (id, rest) = entry.split_first_chunk()?;
+            let (time, is_dead_letter) = rest.split_first_chunk()?;
+            (is_dead_letter == [0]).then(|| (EventId(*id), Nanos::from_le_bytes(*time).min(now)))
+        };
+        self.claimer.table.restore_former(bytes.as_chunks().0.iter().filter_map(decode));
+        let is_complete = has_scope && saved::without_capacity(&former.settings) == settings;
+        Some(if is_complete { Missing::DeadLetters } else { Missing::Window { has_numbers: false } })
+    }
+
+    /// Restores the file's ids, unless reading the window is less work.
+    fn resume(&self, saved: SavedIds, settings: &str) -> Option<Missing> {
+        let (log, header) = (self.log?, &saved.header);
+        let start_of = |view: &View| header.streams.get(&*view.stream).map_or(0, |[before, _]| before.offset);
+        let tail_count: u64 = views(log).map(|view| view.end_offset().saturating_sub(start_of(&view))).sum();
+        let is_current = header.is_final && tail_count == 0 && log.crashed_run.is_none();
+        let elapsed_ns = if tail_count == 0 { 0 } else { last_record_ns(log).saturating_sub(header.unix_ns) };
+        let config = self.claimer.table.ids().config();
+        let is_useful = elapsed_ns <= config.window_ns || config.tracks_gaps() && tail_count <= OLD_RECORDS_MAX;
+        let has_settings = header.settings == settings;
+        (is_current || is_useful && has_settings).then_some(())?;
+        self.fill(&saved, Restore { elapsed_ns, is_current, has_ids: has_settings, has_dead_letters: false })?;
+        Some(match (has_settings, is_current) {
+            (true, true) => Missing::DeadLetters,
+            (true, false) => Missing::Tail(saved.header),
+            (false, _) => Missing::Window { has_numbers: true },
+        })
+    }
+
+    fn fill(&self, saved: &SavedIds, how: Restore) -> Option<()> {
+        if !saved.local.is_empty() {
+            Scope::inherit_secret(saved.header.secret).then_some(())?;
+            self.claimer.table.restore(&saved.local, self.context.run.clock.now(), how)?;
+        }
+        // The node drops these numbers if its log does not continue them.
+        let numbers = Restore { elapsed_ns: 0, is_current: true, has_ids: false, has_dead_letters: false };
+        if let Some(ids) = &self.cluster
+            && ids.table.restore(&saved.cluster, 0, numbers).is_some()
+        {
+            ids.followed_ns.store(saved.header.followed_ns, Ordering::Relaxed);
+        }
+        Some(())
+    }
+
+    /// Inserts the ids of stored events as processed, and those in the `failed` queue as dead letters.
+    ///
+    /// Only topics and classes with deduplication are loaded. Other events were never in the table, so their ids must not
+    /// drop new events after a restart.
+    fn load(&self, log: &Logging, missing: Missing) -> Result<(), EngineError> {
+        let Self { context, claimer, .. } = *self;
+        let table = claimer.table.ids();
+        // If the clock has jumped forward, the most recent records must still fall inside the window.
+        let unix_ns = unix_now().min(last_record_ns(log));
+        let since_ns = unix_ns.saturating_sub(table.config().window_ns);
+        let rules = DedupRules {
+            topics: context.topics.load().1,
+            parser: context.parser(Transport::Tcp, Priority::Critical),
+            classes: context.config.dedup.by_class(),
+            inputs: context.config.inputs.iter().filter(|input| input.id.is_some()).map(Input::topics).collect(),
+        };
+        let lacks_numbers = matches!(missing, Missing::Tail(_) | Missing::Window { has_numbers: false });
+        let follows_numbers = lacks_numbers && table.config().tracks_gaps();
+        let loader = IdLoader { claimer, rules, now: context.run.clock.now(), unix_ns, follows_numbers };
+        let mut processed = 0;
+        for view in views(log) {
+            let start = match &missing {
+                Missing::Nothing => return Ok(()),
+                Missing::DeadLetters => break,
+                Missing::Tail(header) => header.streams.get(&*view.stream).map(|[before, _]| Start::At(*before)),
+                Missing::Window { .. } => None,
+            };
+            let tail = start.and_then(|start| view.reader(start, None).ok());
+            if tail.is_none() && view.last_deleted_ns().is_some_and(|deleted_ns| deleted_ns > since_ns) {
+                tracing::warn!(
+                    target: LOG_TARGET,
+                    stream = %view.stream,
+                    "retention has deleted events of the last dedup.window_ms, so resent copies of them are stored \
+                     again; give the stream more space"
+                );
+            }
+            let reader = tail.map_or_else(|| view.reader_of_appended(since_ns), Ok)?;
+            processed += loader.insert_all(reader.needing(Contents::IDS))?;
+        }
+        if follows_numbers {
+            table.drop_gaps_of_stored();
+        }
+        // Skip the `shed` queue, because shed events never claimed their ids.
+        let mut reader = log.failed.letters().reader_of_ids(since_ns)?;
+        let mut dead_lettered = 0;
+        while let Some(letter) = reader.read()? {
+            dead_lettered += u64::from(loader.insert_dead_letter(&letter));
+        }
+        tracing::info!(target: LOG_TARGET, processed, dead_lettered, "loaded event ids for deduplication");
+        Ok(())
+    }
 }
 
-/// Returns the settings that a successor compares with its own.
-pub(crate) fn describe(config: &Config) -> SavedDedup {
-    let inputs: Vec<_> = config.inputs.iter().filter(|input| input.id.is_some()).collect();
-    let settings = (&config.dedup, &config.topics, inputs, &config.storage.directory);
-    let ((secret, is_sip), has_secret) = (Scope::secret(), config.dedup.id_scope() == Scope::Topic);
-    SavedDedup {
-        topic_secret: (has_secret && !is_sip).then_some(secret),
-        secret: (has_secret && is_sip).then_some(secret),
-        settings: serde_json::to_string(&settings).unwrap_or_default(),
-    }
+/// Returns all streams, including those that are no longer configured.
+fn views(log: &Logging) -> impl Iterator<Item = Arc<View>> {
+    log.streams.logs().iter().map(EventLog::view).chain(log.former.iter().cloned())
 }
 
-/// Rebuilds the deduplication table from the records within the deduplication window. IDs in the event log are
-/// marked as processed. IDs in the `failed` dead letter queue are marked as dead-lettered.
-///
-/// Only topics and classes with deduplication enabled are loaded. Other events were never added to the table, so
-/// their IDs must not cause new events to be dropped as duplicates after a restart.
-fn load_ids(context: &Context<'_>, log: &Logging, claimer: &mut Claimer) -> Result<(), EngineError> {
-    let window_ns = context.config.dedup.window.as_nanos() as u64;
+fn last_record_ns(log: &Logging) -> u64 {
     let logs = log.streams.logs().iter().chain([log.failed.log()]);
-    let last_ns = logs.filter_map(EventLog::last_record_ns).max().unwrap_or(u64::MAX);
-    // If the clock has jumped forward, the most recent records must still fall inside the window.
-    let since_ns = unix_now().min(last_ns).saturating_sub(window_ns);
-    let now = context.run.clock.now();
-    let claiming = DedupRules {
-        topics: context.topics.load().1,
-        parser: context.parser(Transport::Tcp, Priority::Critical),
-        classes: context.config.dedup.by_class(),
-        inputs: context.config.inputs.iter().filter(|input| input.id.is_some()).map(Input::topics).collect(),
-    };
-    let mut loader = IdLoader::new(claimer, claiming, now);
-    let (mut processed, mut dead_lettered) = (0, 0);
-    for view in log.streams.logs().iter().map(EventLog::view).chain(log.former.iter().cloned()) {
-        if view.last_deleted_ns().is_some_and(|deleted_ns| deleted_ns > since_ns) {
-            tracing::warn!(
-                target: LOG_TARGET,
-                stream = %view.stream,
-                "retention has deleted events of the last dedup.window_ms, so resent copies of them are stored again; \
-                 give the stream more space"
-            );
-        }
-        processed += loader.insert_all(view.reader_of_appended(since_ns)?.needing(Contents::IDS))?;
-    }
-    // Skip the `shed` queue, because shed events never claimed their ids.
-    let mut reader = log.failed.letters().reader_of_ids(since_ns)?;
-    while let Some(letter) = reader.read()? {
-        dead_lettered += u64::from(loader.insert(&letter, Outcome::DeadLettered));
-    }
-    tracing::info!(target: LOG_TARGET, processed, dead_lettered, "loaded event ids for deduplication");
-    Ok(())
+    logs.filter_map(EventLog::last_record_ns).max().unwrap_or(u64::MAX)
 }

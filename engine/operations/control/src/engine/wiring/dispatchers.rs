@@ -5,14 +5,14 @@ use std::sync::Arc;
 use eventstream_collect::senders::Loss;
 use eventstream_config::Config;
 use eventstream_core::acks::AckSender;
+use eventstream_core::dedup::Claimer;
 use eventstream_core::frame::{Class, Priority, Transport};
 use eventstream_core::memory::{Event, FramePool};
 use eventstream_core::overload::BacklogGauges;
 use eventstream_core::queue::mpsc;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_dispatch::{
-    BacklogSpec, Dispatcher, DispatcherSpec, DroppedEvents, GapTracker, InheritedEvents, Link, Sampler, SharedBacklog,
-    SpillPool,
+    BacklogSpec, Dispatcher, DispatcherSpec, DroppedEvents, InheritedEvents, Link, Sampler, SharedBacklog, SpillPool,
 };
 use eventstream_ingest::inputs::InputCell;
 
@@ -31,6 +31,8 @@ pub(super) struct DispatcherParts<'a, 'c> {
     pub sources: &'a Sources<'c>,
     pub inputs: &'a Arc<InputCell>,
     pub clustering: Option<&'a mut Clustering>,
+    /// The table that follows the numbers of frames, if gaps are tracked.
+    pub gaps: Option<Claimer>,
 }
 
 /// A dispatcher, and one producer of its queue.
@@ -68,7 +70,8 @@ pub(super) fn build<'c>(
     assembly: &mut Assembly,
     parts: DispatcherParts<'_, 'c>,
 ) -> Result<Dispatchers<'c>, EngineError> {
-    let DispatcherParts { agents, links, mut reserved, sources, inputs, mut clustering } = parts;
+    let DispatcherParts { agents, links, mut reserved, sources, inputs, mut clustering, gaps } = parts;
+    clustering.iter_mut().for_each(|clustering| clustering.gaps = gaps.clone());
     let (config, plan) = (context.config, &context.run.plan);
     let (mut ingest, mut replay) = (Vec::new(), None);
     let shared = SharedBacklog::new(backlog_slots(config, agents.len()) as usize, agents.len());
@@ -99,7 +102,7 @@ pub(super) fn build<'c>(
             dead_letters: assembly.letter_sender(context, agent),
             acks,
             dedup: config.dedup.by_class(),
-            gaps: gap_tracker(inputs),
+            gaps: gaps.clone(),
             accounts: served.iter().filter_map(|position| sources.account(*position)).collect(),
             clock: context.run.clock.clone(),
         })
@@ -125,11 +128,6 @@ pub(super) fn build<'c>(
 pub(super) fn dropped_events(inputs: &Arc<InputCell>, reason: Loss) -> Box<DroppedEvents> {
     let inputs = inputs.clone();
     DroppedEvents::new(move |run| inputs.count_dropped(run, reason))
-}
-
-fn gap_tracker(inputs: &InputCell) -> Option<GapTracker> {
-    let feed = inputs.load().frame_port()?.feed()?.clone();
-    Some(Box::new(move |id, address, payload| feed.observe_frame(id, address, payload)))
 }
 
 fn inherited_events(context: &Context<'_>, assembly: &Assembly) -> Option<InheritedEvents> {

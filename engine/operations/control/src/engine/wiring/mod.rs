@@ -12,7 +12,7 @@ pub(super) mod cluster_address;
 mod context;
 pub(super) mod dead_letters;
 mod decoding;
-pub(super) mod deduplication;
+mod deduplication;
 pub(super) mod disk_space;
 mod dispatchers;
 pub(super) mod down_inputs;
@@ -63,6 +63,7 @@ use self::assembly::Assembly;
 use self::broadcast::Buffers;
 use self::cluster::{ClusterNode, Clustering};
 use self::context::{Context, PlacedAgent};
+use self::deduplication::Restoring;
 use self::dispatchers::{DispatcherParts, Dispatchers};
 use self::handlers::WiredHandlers;
 use self::inputs::InputPorts;
@@ -73,6 +74,7 @@ use self::sources::{ClientParts, Ports};
 use self::subscriptions::Subscribing;
 use self::topics::ReloadableTopics;
 use self::workers::WorkerParts;
+use super::ids::IdKeeper;
 use super::sender_file::SenderFile;
 use super::{EngineError, Run, hash_seed};
 use crate::topology::Plan;
@@ -124,6 +126,7 @@ pub(crate) struct Services {
 pub(crate) struct Background {
     pub summaries: Option<SummaryThread>,
     pub senders: Option<SenderFile>,
+    pub ids: Option<IdKeeper>,
     pub tls: Option<TlsThreads>,
     pub cluster: Option<ClusterNode>,
     pub exporter: Option<Exporter>,
@@ -203,9 +206,14 @@ pub(crate) fn build(
     let crashed_run = log.as_ref().and_then(|log| log.crashed_run.clone());
     let open = |requests| Subscribing::open(context, assembly, requests, log.as_mut(), clustering.as_ref());
     let mut subscribing = requests.map(open).transpose()?;
-    let previous_ids = previous.and_then(State::take_ids);
-    let claimers = deduplication::claimers(context, reserved.claimers.take(), previous_ids, log.as_ref())?;
-    assembly.observers.dedup = claimers.first().map(|claimer| claimer.table().clone());
+    let claimer = reserved.claimer.take().or_else(|| deduplication::allocate(config));
+    assembly.observers.dedup = claimer.as_ref().map(|claimer| claimer.table.clone());
+    assembly.observers.committed_ids = clustering.as_ref().map(|clustering| clustering.ids.clone());
+    let cluster_ids = assembly.observers.committed_ids.clone();
+    let restoring =
+        claimer.as_ref().map(|claimer| Restoring { context, claimer, cluster: cluster_ids, log: log.as_ref() });
+    let ids = restoring.map(|restoring| restoring.restore(previous)).transpose()?;
+    let gaps = claimer.clone().filter(|_| config.gap_tracking.enabled);
 
     // The next steps consume saved state. They fail only if memory, threads or descriptors run out.
     rollback.into_iter().for_each(RunRollback::cancel);
@@ -216,7 +224,7 @@ pub(crate) fn build(
 
     let parts = WorkerParts {
         agents: acks.workers,
-        claimers,
+        claimer,
         inputs: &inputs.cell,
         log: log.as_mut(),
         subscribing: subscribing.as_mut(),
@@ -231,6 +239,7 @@ pub(crate) fn build(
         sources: &sources,
         inputs: &inputs.cell,
         clustering: clustering.as_mut(),
+        gaps,
     };
     let Dispatchers { ingest: queues, replay } = dispatchers::build(context, assembly, parts)?;
     let is_only_logged = log.is_some() && cluster.is_none() && !handlers.are_custom() && config.broadcast.is_empty();
@@ -271,6 +280,7 @@ pub(crate) fn build(
     let background = Background {
         summaries: Some(summaries),
         senders,
+        ids,
         tls,
         cluster: node,
         exporter,

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use eventstream_cluster::CommittedIds;
 use eventstream_core::dead_letter::DeadLetterGauges;
-use eventstream_core::dedup::DedupTable;
+use eventstream_core::dedup::{DedupStats, DedupTable, IdTable};
 use eventstream_core::frame::Class;
 use eventstream_core::memory::{FramePool, Placement, Policy, PoolGauges};
 use eventstream_core::overload::BacklogGauges;
@@ -141,6 +142,7 @@ pub(crate) struct Observers {
     pub retention: eventstream_storage::RetentionUpdates,
     pub maintenance: Option<Arc<eventstream_storage::MaintenanceStatus>>,
     pub dedup: Option<Arc<DedupTable>>,
+    pub committed_ids: Option<Arc<CommittedIds>>,
     pktgen: Mutex<pktgen::Runs>,
 }
 
@@ -302,16 +304,19 @@ impl Observers {
         sum(&self.stalled_links)
     }
 
+    /// Returns the figures of the workers' table and the cluster's together.
     pub fn dedup(&self) -> Option<DedupLevels> {
-        let table = self.dedup.as_ref()?;
-        let stats = table.stats();
+        let tables = || self.dedup.iter().map(|it| it.ids()).chain(self.committed_ids.iter().map(|it| &it.table));
+        let all: Vec<_> = tables().map(IdTable::stats).collect();
+        let sum = |figure: fn(&DedupStats) -> u64| all.iter().map(figure).sum();
         Some(DedupLevels {
-            window_ns: table.window_ns(),
-            effective_window_ns: stats.effective_window_ns,
-            capacity: stats.capacity,
-            occupied: stats.occupied,
-            evicted_early: stats.evicted_early,
-            unremembered: stats.unremembered,
+            window_ns: tables().next()?.config().window_ns,
+            effective_window_ns: all.iter().map(|stats| stats.effective_window_ns).min()?,
+            capacity: all.first()?.capacity,
+            occupied: sum(|stats| stats.occupied),
+            evicted_early: sum(|stats| stats.evicted_early),
+            unremembered: sum(|stats| stats.unremembered),
+            evicted_producers: sum(|stats| stats.evicted_producers),
         })
     }
 

@@ -20,8 +20,8 @@ type IngestQueue = (Vec<mpsc::Producer<Event>>, mpsc::Consumer<Event>);
 pub(crate) struct Reserved {
     regions: Vec<(PoolPlan, (Region, Placement))>,
     queues: Vec<IngestQueue>,
-    /// The claimers of the deduplication table.
-    pub claimers: Option<Vec<Claimer>>,
+    /// The deduplication table.
+    pub claimer: Option<Claimer>,
     pub broadcast_files: Vec<NewFile>,
 }
 
@@ -35,7 +35,7 @@ impl Reserved {
             let queues = counts.map(|count| queue(config, count)).collect();
             let files = (0..config.broadcast.len()).map(|index| broadcast::allocate(config, index, plan));
             let broadcast_files = files.collect::<Result<_, _>>()?;
-            Ok(Self { regions, queues, claimers: Some(deduplication::allocate(config, plan)?), broadcast_files })
+            Ok(Self { regions, queues, claimer: deduplication::allocate(config), broadcast_files })
         })
     }
 

@@ -32,8 +32,7 @@ use crate::topology::Role;
 
 pub(super) struct WorkerParts<'a, 'c> {
     pub agents: Vec<(&'c PlacedAgent, Class, AckSender)>,
-    /// One claimer for each worker that deduplicates.
-    pub claimers: Vec<Claimer>,
+    pub claimer: Option<Claimer>,
     pub inputs: &'a Arc<InputCell>,
     pub log: Option<&'a mut Logging>,
     pub subscribing: Option<&'a mut Subscribing>,
@@ -47,9 +46,9 @@ pub(super) fn build(
     parts: WorkerParts<'_, '_>,
     handlers: &mut dyn Handlers,
 ) -> Vec<Vec<Link>> {
-    let WorkerParts { agents, claimers, inputs, mut log, mut subscribing, buffers } = parts;
+    let WorkerParts { agents, claimer, inputs, mut log, mut subscribing, buffers } = parts;
     let (config, clock) = (context.config, &context.run.clock);
-    let (mut claimers, claiming) = (claimers.into_iter(), claiming(config));
+    let claiming = claiming(config);
     let dispatchers = context.agents(|role| role == Role::Dispatcher);
     let mut links: Vec<Vec<Link>> = dispatchers.iter().map(|_| Vec::new()).collect();
     let is_paced = handlers.are_custom() && !config.control.burst.is_zero();
@@ -82,7 +81,7 @@ pub(super) fn build(
             frames: assembly.frames.clone(),
             dead_letters: assembly.letter_sender(context, agent),
             acks,
-            claimer: if claiming[class as usize] { claimers.next() } else { None },
+            claimer: claimer.clone().filter(|_| claiming[class as usize]),
             // The plan has these pools only for the workers that need them.
             retries: assembly.pool(&format!("{} retry", agent.name)).ok().map(|pool| retry_queue(config, pool)),
             windows: assembly.pool(&format!("{} windows", agent.name)).ok().map(|pool| windows(context, pool)),

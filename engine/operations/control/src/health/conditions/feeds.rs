@@ -26,6 +26,18 @@ pub(super) const CONDITIONS: &[Condition] = &[
         detect: losing_paths,
         ..WARNING
     },
+    Condition {
+        name: "producers_untracked",
+        title: "Too many producers to track their gaps",
+        remedy: "Remove gap_tracking.producers, or add memory.",
+        detect: |all, out| {
+            let rate = all.step.rate(|report| report.dedup.map_or(0, |table| table.evicted_producers));
+            out.add_some(
+                (rate > 0.0).then_some("Those that were silent longest are forgotten, so a loss can go unnoticed."),
+            );
+        },
+        ..WARNING
+    },
 ];
 
 fn missing_messages(all: &Evidence<'_>, out: &mut Findings) {

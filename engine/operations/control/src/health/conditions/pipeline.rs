@@ -1,6 +1,6 @@
 //! Conditions of the data threads, the backlog and the handlers.
 
-use eventstream_metrics::{EventData, HIDDEN};
+use eventstream_metrics::{DedupLevels, EventData, HIDDEN};
 
 use super::{Alert, Condition, Evidence, Level, PROBLEM, WARNING};
 use crate::health::overview::short;
@@ -89,10 +89,11 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "dedup_window_short",
         title: "The deduplication table is too small for its window",
-        remedy: "Raise dedup.capacity, which a memory limit lowers unless you set it, or shorten dedup.window_ms.",
+        remedy: "Remove dedup.capacity, add memory, shorten dedup.window_ms, or let the ids count for each producer.",
         detect: |all, out| {
             let rate = all.step.rate(|report| report.dedup.map_or(0, |table| table.evicted_early + table.unremembered));
-            let Some(table) = all.report.dedup.filter(|_| rate > 0.0) else { return };
+            let is_short = |table: &DedupLevels| table.evicted_early > 0 && table.effective_window_ns < table.window_ns;
+            let Some(table) = all.report.dedup.filter(|table| rate > 0.0 || is_short(table)) else { return };
             let [kept_s, window_s] = [table.effective_window_ns, table.window_ns].map(|ns| ns as f64 / 1e9);
             out.add("", format!("Ids are kept for {kept_s:.1} s of {window_s:.1} s. A later copy is processed again."));
         },

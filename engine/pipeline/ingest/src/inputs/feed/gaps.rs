@@ -22,7 +22,7 @@ use super::resets::REORDER_MAX;
 use super::{Feed, NOTES_MAX, Note, NoteKind, Stream};
 
 /// Grace period during which a gap can still be filled by a late message or by a duplicate on another path.
-pub(super) const GRACE_NS: Nanos = 1_000_000_000;
+pub const GRACE_NS: Nanos = 1_000_000_000;
 /// Interval between eviction sweeps. A sender may be evicted after being idle for one to two intervals.
 pub(super) const SWEEP_NS: Nanos = 60_000_000_000;
 const OPEN_GAPS_MAX: usize = 1 << 16;
@@ -57,6 +57,9 @@ pub struct Gap {
     pub sender: IpAddr,
     #[serde(flatten)]
     pub subject: Option<Subject>,
+    /// The topic of the frame that revealed the gap.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub topic: Option<Box<str>>,
 }
 
 /// The events of a feed since the last review.
@@ -67,10 +70,6 @@ pub struct Review {
     pub path_losses: Vec<PathLoss>,
     /// The sender and the new number of the first reset.
     pub first_reset: Option<(IpAddr, u64)>,
-    /// The numbers that were skipped, even if their grace period is not over.
-    pub skipped: u64,
-    /// The skipped numbers that have arrived, even after their grace period, or that may have.
-    pub late: u64,
     /// Whether a stream has reused its numbers for the first time, and so has changed its ids.
     pub has_changed_ids: bool,
 }
@@ -113,7 +112,6 @@ impl OpenGaps {
     }
 
     pub(super) fn add(&mut self, gap: OpenGap) {
-        self.next.skipped += gap.span.end - gap.span.start;
         self.open.insert((gap.stream, gap.span.end), gap);
     }
 
@@ -140,9 +138,8 @@ impl OpenGaps {
     /// outlier far ahead of the real sequence, so the skipped numbers are not missing.
     fn forget_stray(&mut self, reset: &Note) {
         let Some(gap) = self.take(reset.stream, &(reset.highest - 1..reset.highest)) else { return };
-        match gap.span.end - gap.span.start {
-            ..=REORDER_MAX => _ = self.open.insert((gap.stream, gap.span.end), gap),
-            count => self.next.late += count,
+        if gap.span.end - gap.span.start <= REORDER_MAX {
+            self.add(gap);
         }
     }
 }
@@ -162,9 +159,7 @@ impl Feed {
         review.counts.untracked = self.untracked.swap(0, Relaxed);
         review.has_changed_ids = self.has_changed_ids.swap(false, Relaxed);
         if self.has_lost_fill.swap(false, Relaxed) || gaps.open.len() > OPEN_GAPS_MAX {
-            review.counts.untracked += gaps.open.len() as u64;
-            review.late +=
-                std::mem::take(&mut gaps.open).values().map(|gap| gap.span.end - gap.span.start).sum::<u64>();
+            review.counts.untracked += std::mem::take(&mut gaps.open).len() as u64;
         }
         let is_due = |gap: &mut OpenGap| match stage {
             Stage::Running => now >= *gap.due.get_or_insert(now + GRACE_NS),
@@ -206,9 +201,8 @@ impl Feed {
         }
         for (index, fill) in fills.into_iter().enumerate() {
             let skipped = lock(&self.holes).overlap(fill.stream, fill.span.clone(), Position::MAX);
-            match gaps.fill(&fill).max(skipped) {
-                0 if index >= retried => gaps.early_fills.push(fill),
-                count => gaps.next.late += count,
+            if gaps.fill(&fill).max(skipped) == 0 && index >= retried {
+                gaps.early_fills.push(fill);
             }
         }
     }
@@ -221,10 +215,7 @@ impl Feed {
             let has_later_gaps = own.gap_end.load(Relaxed) > span.end;
             own.unreviewed_from.store(if has_later_gaps { span.end } else { 0 }, Relaxed);
         }
-        let subject = match bytes.first_chunk() {
-            Some(producer) if self.has_producers() => Some(Subject::Producer(u64::from_be_bytes(*producer))),
-            _ => (length > 0).then(|| Subject::Key(String::from_utf8_lossy(&bytes[..length]).into())),
-        };
+        let subject = (length > 0).then(|| Subject::Key(String::from_utf8_lossy(&bytes[..length]).into()));
         OpenGap { stream, revealed_at: span.end, span, number, sender: note.sender(), subject, due: None }
     }
 
@@ -235,7 +226,7 @@ impl Feed {
             number.checked_sub(back).unwrap_or_else(|| number + self.rules.modulus - back)
         };
         let (first, last) = (number_at(span.start), number_at(span.end - 1));
-        Gap { first, last, missing: span.end - span.start, sender, subject }
+        Gap { first, last, missing: span.end - span.start, sender, subject, topic: None }
     }
 
     fn evict_idle_senders(&self) {

@@ -41,7 +41,7 @@ struct Numbering {
     modulus: u64,
     is_little_endian: bool,
     is_per_sender: bool,
-    /// The capacity of the table of streams, if there is one for each key or producer.
+    /// The capacity of the table of streams, if there is one for each key.
     subject_count: Option<usize>,
 }
 

@@ -55,10 +55,6 @@ impl<T: Default> Table<T> {
         (0..PROBES).map(move |probe| (hash as usize).wrapping_add(probe * stride) & (self.entries.len() - 1))
     }
 
-    pub fn contains(&self, hash: u64) -> bool {
-        self.candidates(hash).any(|index| self.entries[index].key.load(Relaxed) == hash.max(VACANT + 1))
-    }
-
     /// Finds or claims the entry for a hash, and returns its index and value. Returns `None` if all candidate entries
     /// are occupied.
     #[inline]

@@ -2,7 +2,6 @@ use std::collections::{BTreeSet, HashSet};
 use std::net::Ipv4Addr;
 
 use eventstream_config::Config;
-use eventstream_core::dedup::EventId;
 use eventstream_metrics::InputSequence;
 use eventstream_storage::checked_line;
 use proptest::prelude::*;
@@ -46,7 +45,7 @@ impl Receiver {
         let number = self.feed.parse(field)?;
         let message =
             Message { input_key, address, subject: &[], number, count, payload: payload.as_bytes(), is_text: false };
-        Some(self.feed.observe(Some(&message))?.id_seed ^ xxh3_64_with_seed(field, count))
+        Some(self.feed.observe(Some(&message))? ^ xxh3_64_with_seed(field, count))
     }
 
     /// Returns the missing ranges, and the losses of the paths A and B.
@@ -84,14 +83,17 @@ fn a_gap_is_reported_once_after_the_grace_period_excluding_late_messages() {
     let mut receiver = Receiver::new(8, "");
     let first = u64::MAX - 100;
     receiver.send(A, "", [0, 1, 10, 11].map(|number| first + number));
-    assert_eq!(receiver.feed.review(0, Stage::Running), Review { skipped: 8, ..Review::default() });
+    assert_eq!(receiver.feed.review(0, Stage::Running), Review::default());
     receiver.send(A, "", [first + 2]);
     receiver.send(B, "", [first + 5, first + 5]);
-    assert_eq!(receiver.feed.review(GRACE_NS - 1, Stage::Running), Review { late: 2, ..Review::default() });
+    assert_eq!(receiver.feed.review(GRACE_NS - 1, Stage::Running), Review::default());
     let review = receiver.feed.review(GRACE_NS, Stage::Running);
     assert_eq!((review.counts.gaps, review.counts.missing), (2, 6));
     let sender = Ipv4Addr::from(1).into();
-    assert_eq!(review.gaps[0], Gap { first: first + 3, last: first + 4, missing: 2, sender, subject: None });
+    assert_eq!(
+        review.gaps[0],
+        Gap { first: first + 3, last: first + 4, missing: 2, sender, subject: None, topic: None }
+    );
     assert_eq!(receiver.finish(), [0; 3]);
 }
 
@@ -299,34 +301,6 @@ fn an_open_gap_passes_to_the_next_run() {
 }
 
 #[test]
-fn producers_are_followed_amid_other_ids() {
-    let feed = Feed::of_producers(64);
-    let mut random = (0..).map(|number: u64| xxh3_64(&number.to_be_bytes()));
-    let mut send = |id| {
-        let noise = [(); 20].map(|()| EventId::from_parts(random.next().unwrap(), random.next().unwrap()));
-        assert!(!noise.into_iter().any(|id| feed.observe_frame(id, &[0; 16], b"")));
-        feed.observe_frame(id, &[0; 16], b"")
-    };
-    let repeats = (0..50).chain(52..60).chain([55]).filter(|number| send(EventId::from_parts(7, *number))).count();
-    assert!(repeats == 1 && !(0..50).chain([51]).any(|number| send(EventId::from_parts(8, number))));
-    let review = feed.review(0, Stage::Ended);
-    let mut gaps = Vec::from_iter(review.gaps.into_iter().map(|gap| (gap.missing, gap.subject.unwrap())));
-    gaps.sort_by_key(|gap| gap.0);
-    assert_eq!((gaps, review.counts.untracked), (vec![(1, Subject::Producer(8)), (2, Subject::Producer(7))], 0));
-}
-
-#[test]
-fn a_number_that_arrived_while_its_producer_was_a_candidate_is_not_missing() {
-    let feed = Feed::of_producers(1024);
-    let send = |producer, number| feed.observe_frame(EventId::from_parts(producer, number), &[0; 16], b"");
-    (1000..1512).for_each(|producer| _ = send(producer, 0));
-    assert!(![5, 0, 1, 2, 3, 6].into_iter().any(|number| send(7, number)));
-    let review = feed.review(0, Stage::Ended);
-    assert_eq!(Vec::from_iter(review.gaps.iter().map(|gap| (gap.first, gap.last))), [(4, 4)]);
-    assert_eq!(review.path_losses.iter().map(|loss| loss.count).sum::<i64>(), 1);
-}
-
-#[test]
 fn a_late_or_resent_packet_is_no_reset_before_its_gap_is_reviewed() {
     let receiver = Receiver::new(8, "count: {at: 8}");
     let send = |input, packet| receiver.observe_packet((input, 1), packet, "").unwrap();
@@ -353,19 +327,6 @@ fn nodes_agree_on_the_ids_after_a_reset_even_if_one_has_missed_others() {
     let [first, second] = [0, 3600].map(|seconds| generation_at(0, 1_000_000 + seconds));
     assert_eq!(after(first, 1_003_600), generation(second));
     assert!(after(second, 1_003_601) != generation(second) && after(0, 40_960) != 0);
-}
-
-#[test]
-fn a_producer_whose_frames_overtake_each_other_in_two_queues_loses_nothing() {
-    let feed = Feed::of_producers(64);
-    let [even, odd] = [0, 1].map(|queue| (0..4000).filter(move |number| number / 20 % 2 == queue));
-    for (index, number) in even.chain(odd).enumerate() {
-        feed.observe_frame(EventId::from_parts(7, number), &[0; 16], b"");
-        if index == 1000 {
-            feed.review(0, Stage::Running);
-        }
-    }
-    assert_eq!(feed.review(0, Stage::Ended).counts, InputSequence::default());
 }
 
 #[test]

@@ -174,7 +174,7 @@ fn a_missing_directory_is_repaired_or_reported() {
 fn deleted_consumers_and_expired_entries_are_not_faults() {
     let fixture = with_every_file();
     let source = &fixture.source;
-    source.replace("subscriptions/positions", &encode(&json!({"format": 1, "names": 0}))).unwrap();
+    source.replace("subscriptions/positions", encode(&json!({"format": 1, "names": 0}))).unwrap();
     fs::File::open(source.subscriptions().join("positions")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     source.replace("subscriptions/filters", "").unwrap();
     fs::remove_file(source.subscriptions().join("added")).unwrap();

@@ -161,6 +161,7 @@ impl Pipeline {
         self.stop_runners(plane, timeout);
         self.background.tls = None;
         self.background.summaries = None;
+        self.background.ids.take().into_iter().for_each(|mut ids| ids.close());
         self.background.senders.take().into_iter().for_each(|file| file.abandon());
         self.inputs.handshakes.stop();
     }

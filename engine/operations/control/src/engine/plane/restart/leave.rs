@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use eventstream_config::Config;
 use eventstream_core::runtime::clock::{Nanos, kernel_now};
-use eventstream_handover::state::{SavedIds, State};
+use eventstream_handover::state::State;
 use eventstream_handover::{Bundle, Name, Role};
 use eventstream_ingest::udp::UdpChange;
 use eventstream_metrics::Counter;
@@ -12,7 +12,7 @@ use eventstream_nic::{NicSetup, PreparedNic};
 
 use super::super::{ControlPlane, ControlState, Drained};
 use super::{checkpoint, handlers};
-use crate::engine::wiring::deduplication;
+use crate::engine::ids::IdKeeper;
 use crate::topology::Machine;
 
 /// Time for which the handlers may continue while no socket is read. The next run gets the events that still wait.
@@ -87,16 +87,14 @@ pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
     let xdp_stopped_ns = xdp_stopped_ns.or_else(|| guarded.pipeline.interface.park());
     let backlogs = plane.services.decoding.backlogs();
     plane.services.decoding.keep_held_data();
-    let spools = &plane.observers.spools.control;
     plane.limit_handlers(if is_paused { Duration::ZERO } else { GAP_HANDLER_TIME });
     handlers::keep_backoff(plane, guarded.config.drain.timeout);
     let drained = plane.drain_stages(guarded);
-    let ledger = &drained.report.ledger;
-    let lost_events = ledger.events.in_flight + drained.lost_count + spools.lost_count();
+    let lost_events = plane.unstored_count(&drained);
     let passed_events = plane.observers.sum(Counter::EVENTS_HANDED_OVER);
     let unhandled_events = plane.observers.spools.unhandled.as_ref().map_or(0, |events| events.passed_count());
     // After a failed drain, the table may hold ids of events that are not in the log.
-    let table = plane.observers.dedup.as_ref().filter(|_| lost_events == 0);
+    let ids = guarded.pipeline.background.ids.take().filter(|_| lost_events == 0);
     let state = State {
         is_final: true,
         lost_events: lost_events + passed_events,
@@ -116,10 +114,7 @@ pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
         feeds: guarded.pipeline.inputs.table().carry_feeds_out(),
         senders: guarded.pipeline.inputs.table().carry_senders_out(),
         dns_names: guarded.config.resolver().map(|resolver| resolver.names()).unwrap_or_default(),
-        dedup: table.map(|_| deduplication::describe(&guarded.config)),
-        ids: table
-            .map(|table| SavedIds::of(table, plane.run.clock.now(), plane.run.data_directory.is_some()))
-            .unwrap_or_default(),
+        ids: ids.map(IdKeeper::hand_over).unwrap_or_default(),
         ..checkpoint(&plane.run, &guarded.pipeline.interface)
     };
     guarded.restarts.save(&state);

@@ -68,8 +68,10 @@ impl States {
         let shedding = self.overload.look(now);
         plane.run.shedding.set(shedding);
         self.log_state(plane, if shedding == State::Running { "the load fits again" } else { "overload" });
-        if let Some(table) = plane.observers.dedup.as_ref().filter(|table| table.stats().occupied > 0) {
-            self.overload.check_deduplication(plane.observers.longest_wait_ns(), table.window_ns(), now);
+        if let Some(table) =
+            plane.observers.dedup.as_ref().map(|it| it.ids()).filter(|table| table.stats().occupied > 0)
+        {
+            self.overload.check_deduplication(plane.observers.longest_wait_ns(), table.config().window_ns, now);
         }
         let busy_ns = pipeline.runners.busy_ns(now);
         let progress = plane.observers.progress(now, busy_ns);

@@ -1,179 +1,51 @@
-//! Reports the gaps, losses and resets of feeds: as counts, events, findings and log messages.
-//!
-//! - **Thread**: the control thread.
-//! - **Overload**: each feed logs each kind of problem at most once every ten seconds, with the total since the
-//!   previous message. A gap whose event does not fit into the outbox counts as untracked.
+//! Reviews the feeds of the inputs and the numbered frames, on the control thread.
 
-use std::collections::{BTreeMap, HashMap};
-use std::net::IpAddr;
+use std::collections::HashMap;
 use std::sync::Arc;
 
-use eventstream_collect::decoding::unix_now_ns;
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_core::runtime::lock;
-use eventstream_ingest::inputs::{Feed, Gap, InputCell, InputEntry, PathLoss, Review, Stage, Subject};
-use eventstream_metrics::{Counter, InputSequence, SequenceLoss};
-use eventstream_text::throttle::Throttle;
+use eventstream_ingest::inputs::{Feed, Stage};
+use eventstream_metrics::SequenceLoss;
 
-const LOG_TARGET: &str = "eventstream::engine::feeds";
-/// Time for which a loss remains a finding.
-const RECENT_NS: Nanos = 60_000_000_000;
-/// The same for a path. Its loss is reported later than the feed's, but must not outlast it.
-const PATH_RECENT_NS: Nanos = 55_000_000_000;
+use super::frame_gaps::FrameGaps;
+use super::losses::Losses;
+use crate::engine::plane::ControlPlane;
 
-/// An input's name, and a sender.
-type PathName = (Box<str>, IpAddr);
-
-/// The feeds of the configured inputs and of `gap_tracking`, keyed by memory address.
 #[derive(Default)]
-pub(crate) struct FeedWatch(HashMap<usize, WatchedFeed>);
-
-struct WatchedFeed {
-    feed: Arc<Feed>,
-    inputs: Vec<InputEntry>,
-    /// The skipped numbers that have not arrived.
-    outstanding: u64,
-    /// The recent loss of the whole feed, and that of each path, each with the time of its last increase.
-    recent: BTreeMap<Option<PathName>, (SequenceLoss, Nanos)>,
-    log: FeedLog,
-}
-
-/// What a feed has yet to log.
-#[derive(Default)]
-struct FeedLog {
-    counts: InputSequence,
-    first_gap: Option<Gap>,
-    first_reset: Option<(IpAddr, u64)>,
-    /// Limits the messages about gaps, resets and untracked messages, in that order.
-    throttles: [Throttle<10>; 3],
+pub(crate) struct FeedWatch {
+    /// The feeds of the configured inputs, keyed by memory address.
+    feeds: HashMap<usize, (Arc<Feed>, Losses)>,
+    frames: FrameGaps,
 }
 
 impl FeedWatch {
     /// Checks all feeds. One that a reload has removed ends.
-    pub fn review(&mut self, cell: &InputCell, now: Nanos, stage: Stage) {
-        let (table, mut removed) = (cell.load(), std::mem::take(&mut self.0));
-        for entry in table.with_frame_port() {
+    pub fn review(&mut self, plane: &ControlPlane, now: Nanos, stage: Stage) {
+        let cell = &plane.services.inputs;
+        let (table, mut removed) = (cell.load(), std::mem::take(&mut self.feeds));
+        for entry in table.configured() {
             let Some(feed) = entry.feed() else { continue };
             let key = Arc::as_ptr(feed).addr();
-            let watched = self.0.entry(key).or_insert_with(|| {
-                let (outstanding, recent, log) =
-                    removed.remove(&key).map(|old| (old.outstanding, old.recent, old.log)).unwrap_or_default();
-                WatchedFeed { feed: feed.clone(), inputs: Vec::new(), outstanding, recent, log }
+            let (_, losses) = self.feeds.entry(key).or_insert_with(|| {
+                let mut losses = removed.remove(&key).map(|(_, losses)| losses).unwrap_or_default();
+                losses.inputs.clear();
+                (feed.clone(), losses)
             });
-            watched.inputs.push(entry.clone());
+            losses.inputs.push(entry.clone());
         }
-        let all = removed.values_mut().map(|it| (it, Stage::Ended)).chain(self.0.values_mut().map(|it| (it, stage)));
-        for (watched, own_stage) in all {
-            let mut review = watched.feed.review(now, own_stage);
+        let all =
+            removed.values_mut().map(|it| (it, Stage::Ended)).chain(self.feeds.values_mut().map(|it| (it, stage)));
+        for ((feed, losses), own_stage) in all {
             // After a drain, the next run publishes the events.
-            if stage == Stage::Running {
-                let unpublished = review.gaps.iter().filter(|gap| !watched.publish(cell, gap));
-                review.counts.untracked += unpublished.count() as u64;
-            }
-            watched.count(&review, now);
-            if table.frame_port().and_then(InputEntry::feed).is_some_and(|feed| Arc::ptr_eq(feed, &watched.feed)) {
-                let mut counters = lock(&cell.gap_counters);
-                counters.set(Counter::GAP_MISSING, watched.outstanding);
-                counters.add(Counter::GAP_LATE, review.late);
-                counters.flush();
-            }
-            watched.log.write(&watched.inputs, review, now, own_stage != Stage::Running);
+            losses.report(feed.review(now, own_stage), cell, stage == Stage::Running, now, own_stage != Stage::Running);
         }
+        self.frames.review(plane, now, stage);
     }
 
     pub fn recent_losses(&self) -> Vec<SequenceLoss> {
-        let mut losses = Vec::new();
-        for WatchedFeed { feed, recent, .. } in self.0.values() {
-            // A path stands out only if it loses more than its feed.
-            let shared_count = recent.get(&None).map_or(0, |(loss, _)| loss.count);
-            let stands_out = |loss: &SequenceLoss| feed.has_several_paths() && loss.count > shared_count;
-            let own = recent.values().filter(|(loss, _)| loss.latest_gap.is_some() || stands_out(loss));
-            losses.extend(own.map(|(loss, _)| loss.clone()));
-        }
+        let of_feeds = self.feeds.values().flat_map(|(feed, losses)| losses.recent(feed.has_several_paths()));
+        let mut losses: Vec<_> = of_feeds.chain(self.frames.recent_losses()).collect();
         losses.sort_by(|one, other| (&one.input, one.sender).cmp(&(&other.input, other.sender)));
         losses
-    }
-}
-
-fn describe(Gap { first, last, subject, .. }: &Gap) -> String {
-    let numbers = if first == last { format!("number {first}") } else { format!("numbers {first} to {last}") };
-    match subject {
-        Some(Subject::Key(key)) => format!("{numbers} of key {key}"),
-        Some(Subject::Producer(producer)) => format!("{numbers} of producer {producer}"),
-        None => numbers,
-    }
-}
-
-impl WatchedFeed {
-    fn publish(&self, cell: &InputCell, gap: &Gap) -> bool {
-        serde_json::to_string(gap).is_ok_and(|payload| cell.decoding.push_gap(&self.inputs[0].input.name, &payload))
-    }
-
-    fn count(&mut self, review: &Review, now: Nanos) {
-        self.inputs.iter().for_each(|entry| entry.add_sequence_counts(review.counts));
-        self.outstanding = (self.outstanding + review.skipped).saturating_sub(review.late);
-        if review.has_changed_ids {
-            self.inputs.iter().for_each(|entry| entry.totals.senders.list().note_changed_ids(unix_now_ns()));
-        }
-        self.recent
-            .retain(|path, (_, time_ns)| now < *time_ns + if path.is_some() { PATH_RECENT_NS } else { RECENT_NS });
-        let mut remember = |path, entry: &InputEntry, sender, count, latest_gap| {
-            let count = self.recent.get(&path).map_or(0, |(loss, _)| loss.count) + count;
-            let input = entry.input.name.to_string();
-            self.recent.insert(path, (SequenceLoss { input, sender, count, latest_gap }, now));
-        };
-        if let Some(gap) = review.gaps.last() {
-            remember(None, &self.inputs[0], gap.sender, review.counts.missing, Some(describe(gap)));
-        }
-        for &PathLoss { input_key, sender, count } in &review.path_losses {
-            let Some(entry) = self.inputs.iter().find(|entry| entry.key_in_feed() == input_key) else { continue };
-            entry.totals.senders.list().add_missing(sender, count);
-            if let Ok(count) = u64::try_from(count) {
-                remember(Some((entry.input.name.clone(), sender)), entry, sender, count, None);
-            }
-        }
-    }
-}
-
-impl FeedLog {
-    fn write(&mut self, inputs: &[InputEntry], review: Review, now: Nanos, is_last: bool) {
-        let Self { counts, first_gap, first_reset, throttles: [gap_log, reset_log, untracked_log] } = self;
-        *counts += review.counts;
-        *first_gap = first_gap.take().or(review.gaps.into_iter().next());
-        *first_reset = first_reset.or(review.first_reset);
-
-        let names = || inputs.iter().map(|entry| &*entry.input.name).collect::<Vec<_>>().join(", ");
-        let is_due = |throttle: &Throttle<10>| throttle.allows_at(now) || is_last;
-        if let Some(gap) = first_gap.take_if(|_| is_due(gap_log)) {
-            let (gaps, missing) = (std::mem::take(&mut counts.gaps), std::mem::take(&mut counts.missing));
-            tracing::warn!(
-                target: LOG_TARGET, inputs = names(), sender = %gap.sender, first_missing = gap.first, gaps, missing,
-                "sequence gap: {} did not arrive", describe(&gap)
-            );
-        }
-        if let Some((sender, restarted_at)) = first_reset.take_if(|_| is_due(reset_log)) {
-            let resets = std::mem::take(&mut counts.resets);
-            if inputs.iter().any(|entry| entry.input.id_options.reset == Some(false)) {
-                tracing::warn!(
-                    target: LOG_TARGET, inputs = names(), %sender, restarted_at, resets,
-                    "sequence reset: messages that reuse a number within dedup.window_ms are dropped as duplicates, \
-                     because of `reset: false` in the `id` setting"
-                );
-            } else {
-                tracing::info!(
-                    target: LOG_TARGET, inputs = names(), %sender, restarted_at, resets,
-                    "sequence reset: a new session has started"
-                );
-            }
-        }
-        if counts.untracked > 0 && is_due(untracked_log) {
-            let untracked = std::mem::take(&mut counts.untracked);
-            tracing::warn!(
-                target: LOG_TARGET, inputs = names(), untracked,
-                "sequence tracking is incomplete: ids are not numbers, or there are too many senders, keys, producers \
-                 or gaps. Set `sequence` in the `id` setting, for digits to `decimal`. Otherwise spread a feed over \
-                 several topics, or raise gap_tracking.producers"
-            );
-        }
     }
 }

@@ -2,7 +2,9 @@
 
 mod event_log;
 mod feeds;
+mod frame_gaps;
 mod lookups;
+mod losses;
 mod refused_senders;
 mod senders;
 mod shared_ports;
@@ -52,7 +54,8 @@ impl Watches {
         let (table, is_handed_over) = (pipeline.inputs.table(), plane.run.descriptors.is_handed_over());
         self.senders.close(plane, config, &table);
         let stage = if is_handed_over { Stage::HandedOver } else { Stage::Ended };
-        self.feeds.review(&plane.services.inputs, plane.run.clock.now(), stage);
+        self.feeds.review(plane, plane.run.clock.now(), stage);
+        pipeline.background.ids.iter_mut().for_each(|ids| ids.close());
         if let Some(file) = pipeline.background.senders.take().filter(|_| !is_handed_over) {
             file.close(&table);
         }
@@ -60,7 +63,7 @@ impl Watches {
 
     pub fn look(
         &mut self,
-        ControlPlane { services, observers, .. }: &ControlPlane,
+        plane @ ControlPlane { services, observers, .. }: &ControlPlane,
         pipeline: &mut Pipeline,
         now: Nanos,
     ) {
@@ -69,12 +72,14 @@ impl Watches {
         refused.extend(pipeline.interface.programs().flat_map(SteerProgram::refused_sources));
         SenderWatch::note_refused(&pipeline.inputs.table(), &refused);
         self.refused_senders.log_new(refused);
-        self.feeds.review(&services.inputs, now, Stage::Running);
+        self.feeds.review(plane, now, Stage::Running);
         self.traffic.look(now);
         if observers.pktgen().collect().is_some_and(|run| !run.is_finished) {
             // Its loss is known only while the other queues report that they receive nothing.
             pipeline.runners.wake();
         }
-        self.log.look(observers.is_log_awaited(), observers.sum(Counter::LOG_RECORDS_APPENDED), now);
+        let appended_count = observers.sum(Counter::LOG_RECORDS_APPENDED);
+        self.log.look(observers.is_log_awaited(), appended_count, now);
+        pipeline.background.ids.iter_mut().for_each(|ids| ids.look(appended_count));
     }
 }
