@@ -402,7 +402,7 @@ fn xdp_allocates_nothing_in_a_million_events() {
         Err(error) => return skipped(TEST, &error.to_string()),
     };
     let link = testbed.link().clone();
-    let setup = Setup { interface: link.iface.clone(), ..Setup::default() };
+    let setup = Setup { interface: link.iface.clone(), more: "udp: {allow: all}".into() };
     let engine = start(&setup);
     let control = engine.control();
     if let Some(queue) = control.queue_modes().iter().find(|queue| queue.mode == "socket") {

@@ -99,7 +99,10 @@ fn critical_events_get_through_and_the_state_is_stable() {
     let Some(link) = Veth::create(TEST) else { return };
     let seen = Arc::new(Seen::default());
     // The handlers would take half a minute to work off a backlog of the default size.
-    let engine = start(&format!("xdp: {{interface: {}}}\ncontrol: {{backlog_bytes: 16MiB}}\n", link.iface), &seen);
+    let engine = start(
+        &format!("xdp: {{interface: {}}}\ncontrol: {{backlog_bytes: 16MiB}}\nudp: {{allow: all}}\n", link.iface),
+        &seen,
+    );
     let control = engine.control();
     let (udp, tcp) = (control.ports().udp, control.ports().tcp.unwrap_or(0));
     let critical = |seconds| {

@@ -52,7 +52,7 @@ fn a_start_that_finds_an_input_port_in_use_is_not_taken_for_a_crash() {
 #[test]
 fn a_broadcast_datagram_is_one_event_however_many_sockets_there_are() {
     let Some(link) = Veth::create("a_broadcast_datagram_is_one_event_however_many_sockets_there_are") else { return };
-    let engine = Setup::default().config("udp: {sockets: 4}\n").start();
+    let engine = Setup::default().config("udp: {sockets: 4, allow: all}\n").start();
     // The broadcast address of the /30 subnet.
     let everybody = Ipv4Addr::from(u32::from(link.engine_ip) | 3);
     let send_one = |to: Ipv4Addr| {

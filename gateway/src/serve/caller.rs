@@ -3,7 +3,8 @@
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::Mutex;
+use std::time::Instant;
 
 use axum::extract::FromRequestParts;
 use axum::http::header::{AUTHORIZATION, HOST, SEC_WEBSOCKET_PROTOCOL};
@@ -34,13 +35,13 @@ pub struct Caller {
 pub struct Peer {
     pub client: SocketAddr,
     pub server: SocketAddr,
-    /// Whether an engine without users has admitted the account that opened it. Relaxed: it guards no other data.
-    pub is_admitted: Arc<AtomicBool>,
+    /// The time at which an engine without users has last admitted the account that opened it.
+    pub admitted_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Peer {
     pub fn new(client: SocketAddr, server: SocketAddr) -> Self {
-        Self { client, server, is_admitted: Arc::default() }
+        Self { client, server, admitted_at: Arc::default() }
     }
 }
 

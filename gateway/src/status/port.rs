@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use axum::Router;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
 use axum::serve::Listener;
+use axum::{Extension, Router};
 use eventstream_http::Connections;
 use tokio::net::TcpListener;
 
@@ -35,9 +35,11 @@ pub async fn listen<F: Future<Output = Result<(), String>> + Send + 'static>(
     let Some(Status { address }) = status else { return String::new() };
     let head = [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     let metrics = async move || (head, metrics() + &certificates::metrics());
-    let readiness = async move || match readiness().await {
+    let readiness = async move |Extension(client): Extension<SocketAddr>| match readiness().await {
         Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
-        Err(problems) => (StatusCode::SERVICE_UNAVAILABLE, problems),
+        // A problem can name a topic, or a file that is named after an event's fields.
+        Err(problems) if client.ip().to_canonical().is_loopback() => (StatusCode::SERVICE_UNAVAILABLE, problems),
+        Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "not ready; the gateway's log has the reason\n".to_owned()),
     };
     let router = Router::new().route("/metrics", get(metrics)).route("/readyz", get(readiness));
     let router = router.route("/livez", get(|| async { "alive\n" }));
@@ -68,6 +70,7 @@ async fn bind(address: SocketAddr) -> Option<(TcpListener, SocketAddr)> {
 async fn accept(mut listener: TcpListener, router: Router) {
     let mut connections = Connections::default();
     loop {
-        connections.serve(Listener::accept(&mut listener).await.0, router.clone(), Default::default()).await;
+        let (stream, client) = Listener::accept(&mut listener).await;
+        connections.serve(stream, router.clone().layer(Extension(client)), Default::default()).await;
     }
 }

@@ -63,9 +63,9 @@ fn a_user_namespace_admits_only_its_own_account_on_loopback() {
             let port = format!("127.0.0.1:{}", engine.tcp_port());
             let mut own = Command::new("nsenter");
             own.args(["--user", "--preserve-credentials", "--target", &pid]).arg(engine.command(&[]).get_program());
-            let output = own.args(["tail", "#", "--timeout", "0.1", "--address", &port]).output().unwrap();
-            let errors = String::from_utf8_lossy(&output.stderr);
-            assert!(output.status.success() && !errors.contains("may not"), "{mapping}: {errors}");
+            // A refusal would have a message.
+            let output = own.args(["tail", "#", "--timeout", "1", "--address", &port]).output().unwrap();
+            assert_eq!(String::from_utf8_lossy(&output.stderr), "", "{mapping}");
             engine.drain().assert_balanced();
         }
     });

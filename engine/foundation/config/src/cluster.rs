@@ -42,8 +42,8 @@ settings! {
         pub buffer_bytes: u64 = 64 << 20 => range(1 << 20, 4 << 30, "bytes");
         /// A node starts an election if it receives nothing from a leader for between one and two times this timeout.
         pub election_timeout as "election_timeout_ms": Duration = Duration::from_secs(1) => range(100, 60_000, "ms");
-        /// TLS between nodes. Without it, the cluster port serves only the members' addresses and loopback, and any
-        /// process on those hosts can modify the stream. A reload rereads the files.
+        /// TLS between nodes. Without it, the cluster port serves only callers from the members' addresses that prove
+        /// the cluster's secret, and its traffic is not encrypted. A reload rereads the files.
         pub tls: ClusterTls
             => section::<ClusterTls>().reload_if(|old, new| old.cert_file.is_some() == new.cert_file.is_some()), live;
     }

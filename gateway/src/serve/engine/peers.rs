@@ -3,18 +3,17 @@
 //! Such an engine admits clients by their host and local account. It sees every caller as the gateway's account, so the
 //! gateway passes on the caller's connection, and the engine judges that instead. The gateway needs no privilege for it.
 //!
-//! - **Overload**: only a few questions are in flight. There is one for each admitted connection, or about one a
-//!   second if the engine's verdict does not depend on the caller.
+//! - **Overload**: only a few questions are in flight. There is one a second for each busy connection, or for all of them
+//!   if the engine's verdict does not depend on the caller.
 
 use std::sync::Mutex;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use eventstream_client::Error;
 use serde_json::json;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::Engine;
 use super::connector::{CHECK_TIMEOUT, CallerVerdict};
@@ -24,7 +23,7 @@ use crate::serve::problem::Problem;
 use crate::sync::lock;
 
 const QUESTIONS_MAX: usize = 16;
-/// How long the gateway relies on a verdict for any caller. The engine's next run may have other settings.
+/// How long the gateway relies on an admission. The readers and the engine's settings can change.
 const VERDICT_TTL: Duration = Duration::from_secs(1);
 /// Interval at which a question is repeated while the engine restarts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,17 +40,15 @@ impl Default for Peers {
     }
 }
 
-impl Peers {
-    fn is_open(&self) -> bool {
-        lock(&self.open_at).is_some_and(|at| at.elapsed() < VERDICT_TTL)
-    }
+fn is_recent(admitted_at: &Mutex<Option<Instant>>) -> bool {
+    lock(admitted_at).is_some_and(|at| at.elapsed() < VERDICT_TTL)
 }
 
 impl Engine {
     /// Checks what only the gateway can check about a caller. The engine enforces the permissions of a token itself.
     pub(super) async fn admit(&self, caller: &Caller) -> Result<(), Problem> {
-        let Peer { client, server, is_admitted } = &caller.peer;
-        let is_known = || (is_admitted.load(Ordering::Relaxed) && !caller.is_proxied) || self.peers.is_open();
+        let Peer { client, server, admitted_at } = &caller.peer;
+        let is_known = || (!caller.is_proxied && is_recent(admitted_at)) || is_recent(&self.peers.open_at);
         if is_known() {
             return Ok(());
         }
@@ -70,7 +67,7 @@ impl Engine {
                 }
             };
             *lock(&self.peers.open_at) = matches!(verdict, CallerVerdict::AnyCaller).then(Instant::now);
-            is_admitted.fetch_or(matches!(verdict, CallerVerdict::Admitted), Ordering::Relaxed);
+            *lock(admitted_at) = matches!(verdict, CallerVerdict::Admitted).then(Instant::now);
             Ok(verdict)
         };
         let late = |_| Err(Error::Socket(format!("no response within {CHECK_TIMEOUT:?}")));

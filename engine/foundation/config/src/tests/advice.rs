@@ -40,6 +40,6 @@ fn a_flow_element_that_no_template_can_have() {
 
 #[test]
 fn xdp_with_a_loopback_address() {
-    let text = "xdp: {interface: eth0}\nlisten: {udp_address: 127.0.0.1}";
+    let text = "xdp: {interface: eth0}\nlisten: {udp_address: 127.0.0.1}\nudp: {allow: [192.0.2.0/24]}";
     assert_cured(text, "XDP receives nothing", ["127.0.0.1", "192.0.2.1"]);
 }

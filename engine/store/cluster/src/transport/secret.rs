@@ -1,7 +1,8 @@
 //! The secret by which the members of a cluster without TLS recognize each other, and its files.
 //!
 //! An address does not identify a node, because every account on its host can use it. [`sharing`](super::sharing) gives
-//! each member the secret, and [`proof`](super::proof) shows that both ends of a connection have it.
+//! each member the secret, and [`proof`](super::proof) shows that both ends of a connection have it. Nodes with
+//! TLS agree on it too, so that they have it if they ever stop using TLS.
 //!
 //! - **Thread**: the transport thread. Files are written on a blocking thread.
 //! - **Invariant**: an agreed secret never changes, and only the engine's user can read it.
@@ -10,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
+use eventstream_disk::pinned::shown;
 use eventstream_text::replace::{Access, replace};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
@@ -34,8 +36,6 @@ pub(super) fn digest_of(secret: &RandomBytes) -> Bytes {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SecretState {
-    /// The nodes use TLS instead.
-    Unneeded,
     Missing,
     /// Some caller has offered this secret, but no member has confirmed it yet.
     Offered(RandomBytes),
@@ -45,6 +45,7 @@ pub(super) enum SecretState {
 /// A node's copy of the secret.
 pub struct Secret {
     directory: PathBuf,
+    has_tls: bool,
     state: watch::Sender<SecretState>,
     /// Held from the decision to change the state until it has changed.
     changing: Mutex<()>,
@@ -54,15 +55,9 @@ impl Secret {
     /// Reads the secret from a node's directory.
     pub fn open(directory: &Path, has_tls: bool) -> io::Result<Self> {
         let [agreed, offered] = [AGREED_FILE, OFFERED_FILE].map(|name| directory.join(name));
-        let state = if has_tls {
-            // A node that joins now gets no secret, so the members must agree again if they stop using TLS.
-            let _ = [agreed, offered].map(fs::remove_file);
-            SecretState::Unneeded
-        } else {
-            let offered = read(&offered).ok().flatten().map_or(SecretState::Missing, SecretState::Offered);
-            read(&agreed)?.map_or(offered, SecretState::Agreed)
-        };
-        Ok(Self { directory: directory.to_owned(), state: watch::Sender::new(state), changing: Mutex::default() })
+        let offered = read(&offered).ok().flatten().map_or(SecretState::Missing, SecretState::Offered);
+        let state = watch::Sender::new(read(&agreed)?.map_or(offered, SecretState::Agreed));
+        Ok(Self { directory: directory.to_owned(), has_tls, state, changing: Mutex::default() })
     }
 
     pub(super) fn state(&self) -> SecretState {
@@ -76,12 +71,12 @@ impl Secret {
 
     /// Returns whether a connection may carry a member's calls.
     pub(super) fn admits(&self, is_proven: bool) -> bool {
-        is_proven || self.agreed().is_none()
+        is_proven || self.has_tls || self.agreed().is_none()
     }
 
     /// Completes once [`admits`](Self::admits) no longer holds for a connection.
     pub(super) async fn wait_for_revocation(&self, is_proven: bool) {
-        let is_revoked = |state: &SecretState| !is_proven && matches!(state, SecretState::Agreed(_));
+        let is_revoked = |state: &SecretState| !is_proven && !self.has_tls && matches!(state, SecretState::Agreed(_));
         // The sender outlives this call.
         let _ = self.state.subscribe().wait_for(is_revoked).await;
     }
@@ -99,18 +94,15 @@ impl Secret {
                 tonic::Status::unavailable(format!("it cannot store the cluster's secret: {error}"))
             })?;
         }
-        let accepts_secret = self.state() != SecretState::Unneeded;
         let secret_digest = self.agreed().as_ref().map(digest_of).unwrap_or_default();
-        Ok(Founding { accepts_secret, secret_digest, ..response })
+        Ok(Founding { accepts_secret: true, secret_digest, ..response })
     }
 
     /// Makes `new` durable and then current, unless the state is final.
     pub(super) async fn store(&self, new: SecretState) -> io::Result<()> {
         let _changing = self.changing.lock().await;
         let (name, secret) = match (self.state(), new) {
-            (SecretState::Unneeded | SecretState::Agreed(_), _) | (_, SecretState::Unneeded | SecretState::Missing) => {
-                return Ok(());
-            }
+            (SecretState::Agreed(_), _) | (_, SecretState::Missing) => return Ok(()),
             (_, SecretState::Offered(secret)) => (OFFERED_FILE, secret),
             (_, SecretState::Agreed(secret)) => (AGREED_FILE, secret),
         };
@@ -131,9 +123,8 @@ impl Secret {
 fn read(path: &Path) -> io::Result<Option<RandomBytes>> {
     let failed = |why: &dyn std::fmt::Display| {
         io::Error::other(format!(
-            "cannot read the cluster's secret in {}: {why}. Copy that file from another node, or delete it, start \
-             this node, and run `eventstream cluster add` for it again",
-            path.display()
+            "cannot read the cluster's secret in {}: {why}. Copy that file from another node, and restart this one",
+            shown(path).display()
         ))
     };
     let bytes = match fs::read(path) {

@@ -1,4 +1,4 @@
-//! Gives each member of a cluster without TLS the [`Secret`].
+//! Gives each member of a cluster the [`Secret`].
 //!
 //! The node with the lowest id creates it once all members can store it: at bootstrap, or after the last one has been
 //! upgraded. It offers it to each of them, and then treats it as agreed. The others do so when they see its digest at a
@@ -39,7 +39,7 @@ pub(crate) async fn poll(tls: Option<PeerTls>, secret: Arc<Secret>, ours: Foundi
         theirs.as_ref().is_ok_and(|it| it.accepts_secret && it.node == *node && it.nodes.keys().eq(ours.nodes.keys()))
     };
     let agreed = match secret.state() {
-        SecretState::Unneeded | SecretState::Agreed(_) => None,
+        SecretState::Agreed(_) => None,
         SecretState::Offered(offered) if !digests.is_empty() => {
             digests.iter().all(|digest| **digest == digest_of(&offered)).then_some(offered)
         }
@@ -59,8 +59,10 @@ pub(crate) async fn poll(tls: Option<PeerTls>, secret: Arc<Secret>, ours: Foundi
             tracing::warn!(%error, "cannot store the cluster's secret; retrying");
             sleep(HANDSHAKE_TIMEOUT).await;
         }
-        Some(_) => tracing::info!("the cluster port now serves only nodes that have the cluster's secret"),
-        None => {}
+        Some(_) if tls.is_none() => {
+            tracing::info!("the cluster port now serves only nodes that have the cluster's secret")
+        }
+        _ => {}
     }
     responses
 }
@@ -103,7 +105,7 @@ impl TransportState {
                 false => BTreeMap::clone(&self.addresses.load()),
             };
             let ours = Founding { protocol: PROTOCOL, node: self.hello.node, nodes, ..Founding::default() };
-            poll(None, self.secret.clone(), ours).await;
+            poll(self.tls.clone(), self.secret.clone(), ours).await;
             tokio::select! {
                 () = sleep(POLL_INTERVAL) => {}
                 () = self.secret.wait_for_offer() => sleep(CONFIRM_INTERVAL).await,
@@ -114,7 +116,8 @@ impl TransportState {
     /// Offers the agreed secret, if there is one, to the node that has just responded at `address` with `directory`.
     pub(super) async fn give_secret(&self, address: &str, ours: &Founding, directory: u64) -> Result<(), String> {
         let Some(secret) = self.secret.agreed() else { return Ok(()) };
-        let asked = ask_founding(None, self.hello.address.clone(), address.to_owned(), with_offer(ours, &secret));
+        let asked =
+            ask_founding(self.tls.clone(), self.hello.address.clone(), address.to_owned(), with_offer(ours, &secret));
         let theirs = accepted(asked.await?, &secret)?;
         if theirs.directory == directory { Ok(()) } else { Err("another node has responded; try again".into()) }
     }

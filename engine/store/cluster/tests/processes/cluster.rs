@@ -127,6 +127,8 @@ impl Cluster {
         let state = if is_first { State { tip, members, ..State::default() } } else { State::default() };
         let identity = Identity { cluster: variant.cluster, node, epoch: 1, directory: number(node) };
         create(&mut Directory::new(&directory).unwrap(), &identity, &state).unwrap();
+        // `cluster add` would give the node the secret, if the members have agreed on one.
+        let _ = std::fs::copy(self.directory(1).join("secret"), directory.join("secret"));
     }
 
     pub fn start(&mut self, node: u64, variant: &Variant) {
