@@ -606,8 +606,8 @@ cluster:
   # 100..=60000 (ms)
   election_timeout_ms: 1000
 
-  # TLS between nodes. Without it, the cluster port serves only the members' addresses and loopback, and any process on
-  # those hosts can modify the stream. A reload rereads the files.
+  # TLS between nodes. Without it, the cluster port serves only callers from the members' addresses that prove the
+  # cluster's secret, and its traffic is not encrypted. A reload rereads the files.
   # Can be reloaded.
   tls:
     # PEM file with this node's certificate, which must be valid for the host in the node's address.

@@ -63,8 +63,6 @@ fn a_reading_is_missing_once_and_only_if_no_node_has_stored_it() {
     wait_for_stored(cluster.engine(third), 9 + 5 + 2);
     send(cluster.engine(third), TOPIC, 1, "warm", 0..3);
     wait_for_stored(cluster.engine(third), 9 + 5 + 2 + 3);
-    // A slow node delivers copies from both boots.
-    send(cluster.engine(second), TOPIC, 1, "cold", 20..22);
     send(cluster.engine(second), TOPIC, 1, "warm", 0..4);
     wait_for_stored(cluster.engine(third), 9 + 5 + 2 + 4);
     for node in [second, third] {

@@ -44,15 +44,20 @@ impl FirstNumbers {
         number.wrapping_sub(self.start) < FIRST_COUNT as u64
     }
 
-    /// Notes the payload of a number that arrives for the first time. A number before the start moves the start.
+    /// Returns whether the start can move to an earlier number without dropping all fingerprints.
+    pub const fn reaches(&self, number: u64) -> bool {
+        number < self.start && self.start - number < FIRST_COUNT as u64
+    }
+
+    /// Notes the payload of a number that arrives for the first time. One just before the start moves the start.
     pub fn note(&mut self, key: &IdKey, payload: Option<&[u8]>) {
-        if key.number < self.start {
-            let shift = (self.start - key.number).min(FIRST_COUNT as u64) as usize;
+        if self.reaches(key.number) {
+            let shift = (self.start - key.number) as usize;
             self.fingerprints.rotate_right(shift);
             self.fingerprints[..shift].fill(NOT_ARRIVED);
             self.start = key.number;
         }
-        let known = self.fingerprints.get_mut((key.number - self.start) as usize);
+        let known = self.fingerprints.get_mut(key.number.wrapping_sub(self.start) as usize);
         known.filter(|known| **known == NOT_ARRIVED).into_iter().for_each(|it| *it = fingerprint_of(key, payload));
     }
 

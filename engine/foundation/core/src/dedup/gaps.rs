@@ -16,6 +16,8 @@ use crate::memory::off_data_path;
 const OPEN_MAX: usize = 1 << 14;
 const REPORTED_MAX: usize = 1 << 10;
 const IGNORED_MAX: usize = 1 << 14;
+/// Number of skipped numbers among its stored events from which a counter is taken to number other events too.
+const SPARSE_MIN: u64 = 8;
 /// Maximum length of a gap that counts although its producer has sent no consecutive numbers, as one with sparse ids.
 const UNPROVEN_GAP_MAX: u64 = 8;
 
@@ -145,6 +147,19 @@ impl Gaps {
         let closed = self.closed.iter_mut().filter(|(counter, _)| counter[0] == *producer).map(|(_, gap)| gap);
         let overlaps = |gap: &Gap| gap.numbers.start < numbers.end && numbers.start < gap.numbers.end;
         open.chain(closed).filter(|gap| gap.topic == *topic && overlaps(gap)).for_each(|gap| gap.opened_ns = 0);
+    }
+
+    /// Keeps only the gaps after `reported_ns` of the counters that skip few numbers. Returns the other counters.
+    pub fn drop_stored(&mut self, reported_ns: u64) -> BTreeSet<MapKey> {
+        let mut totals = BTreeMap::<MapKey, u64>::new();
+        for ((counter, _), gap) in &self.open {
+            *totals.entry(*counter).or_default() += gap.numbers.end - gap.numbers.start;
+        }
+        let sparse = BTreeSet::from_iter(totals.into_iter().filter(|(_, total)| *total >= SPARSE_MIN).map(|it| it.0));
+        self.open.retain(|(counter, _), gap| gap.opened_ns > reported_ns && !sparse.contains(counter));
+        self.closed.clear();
+        self.next = GapReview::default();
+        sparse
     }
 
     pub fn ignore(&mut self, producer: u64) {

@@ -3,6 +3,7 @@
 //! - **Invariant**: a number is skipped only if a higher one of the same counter has arrived before it.
 
 use std::net::IpAddr;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
@@ -52,10 +53,10 @@ pub(super) struct Progress {
     pub is_proven: bool,
     /// Whether the counter has numbered an event that is not replicated. A cluster then sees only some of its numbers.
     pub has_unreplicated: bool,
-    pub has_gaps: bool,
+    has_gaps: bool,
     /// Whether a run that has crashed may have received higher numbers without storing them.
     pub may_be_behind: bool,
-    /// Whether a number before the first has arrived since the highest. It may be the start of the next boot.
+    /// Whether a first number has arrived for the first time since the highest. It may be the start of the next boot.
     has_earlier_start: bool,
 }
 
@@ -119,13 +120,13 @@ impl Progress {
         self.advance(arrival, now_ns)
     }
 
-    /// Opens the gap from `start` to an event's number.
-    fn skip(&mut self, counter: MapKey, start: u64, arrival: &Arrival<'_>, now_ns: u64, gaps: &mut Gaps) {
+    /// Opens a gap that an event has revealed.
+    fn skip(&mut self, counter: MapKey, numbers: Range<u64>, arrival: &Arrival<'_>, now_ns: u64, gaps: &mut Gaps) {
         self.has_gaps = true;
         let sender = IpAddr::from(arrival.sender).to_canonical();
         let topic = off_data_path(|| String::from_utf8_lossy(arrival.topic).into());
         let is_replicated = arrival.is_replicated && !self.has_unreplicated;
-        gaps.open(counter, Gap { numbers: start..arrival.key.number, opened_ns: now_ns, topic, sender, is_replicated });
+        gaps.open(counter, Gap { numbers, opened_ns: now_ns, topic, sender, is_replicated });
     }
 
     /// Follows a number above the highest.
@@ -139,7 +140,7 @@ impl Progress {
             length if length > NEAR && is_new_topic && !self.is_proven => return Step::OtherCounter,
             length if length > GAP_MAX => return self.restart(counter, arrival, now_ns, gaps),
             _ if self.may_be_behind => {}
-            _ => self.skip(counter, start, arrival, now_ns, gaps),
+            _ => self.skip(counter, start..key.number, arrival, now_ns, gaps),
         }
         self.advance(arrival, now_ns)
     }
@@ -152,13 +153,14 @@ impl Progress {
             return self.advance(arrival, times.now_ns);
         }
         let is_just_before_first = (1..=NEAR).contains(&self.first.start.saturating_sub(number));
-        let is_late = self.has_gaps && gaps.fill(counter, number);
+        // After the window, a copy would no longer be recognized either.
+        let is_stale = self.advanced_ns < times.since_ns;
+        let is_lost_start = arrival.may_be_reboot && is_stale && self.first.has(number);
+        let is_late = self.has_gaps && !is_lost_start && gaps.fill(counter, number);
         let is_taken = if self.has_several_topics { number == self.highest } else { !is_just_before_first };
         if is_other_topic && is_taken && !is_late {
             return Step::OtherCounter;
         }
-        // After the window, a copy would no longer be recognized either.
-        let is_stale = self.advanced_ns < times.since_ns;
         let is_before_first = number < self.first.start && (is_stale || !is_just_before_first);
         if arrival.may_be_reboot && !is_late && (is_before_first || self.first.differs(key, arrival.payload)) {
             return Step::Rebooted;
@@ -166,10 +168,11 @@ impl Progress {
         if !is_late && (is_stale || self.highest - number > GAP_MAX) {
             return self.restart(counter, arrival, times.now_ns, gaps);
         }
-        if !is_before_first {
-            self.first.note(key, arrival.payload);
+        if self.first.reaches(number) && number + 1 < self.first.start {
+            self.skip(counter, number + 1..self.first.start, arrival, times.now_ns, gaps);
         }
-        self.has_earlier_start |= is_just_before_first;
+        self.first.note(key, arrival.payload);
+        self.has_earlier_start |= is_just_before_first || is_late && number == self.first.start;
         self.has_several_topics |= is_other_topic;
         if is_late || is_just_before_first { Step::Followed } else { Step::Repeated }
     }
@@ -237,7 +240,7 @@ impl Stripe {
         }
     }
 
-    /// Starts all of a producer's counters anew. The next events show again whether its topics share one.
+    /// Starts all of a producer's counters over. The next events show again whether its topics share one.
     fn reboot(&mut self, counter: MapKey, old: &Progress, arrival: &Arrival<'_>, times: Times) {
         let key = &arrival.key;
         self.gaps.count_restart();
@@ -251,7 +254,7 @@ impl Stripe {
         if old.first.start < key.number && !old.has_earlier_start {
             new.first = FirstNumbers::at(old.first.start);
             new.first.note(key, arrival.payload);
-            new.skip(key.of_producer(), old.first.start, arrival, times.now_ns, &mut self.gaps);
+            new.skip(key.of_producer(), old.first.start..key.number, arrival, times.now_ns, &mut self.gaps);
         }
         shared.progress = Some(new);
     }

@@ -204,13 +204,14 @@ impl IdTable {
         self.stripe_of(&IdKey { producer, ..IdKey::default() }).gaps.ignore(producer);
     }
 
-    /// Drops the gaps after stored events have been followed. Their producers have numbers that are not stored, so these
-    /// may have continued further.
-    pub fn drop_gaps_of_stored(&self) {
+    /// Drops the gaps until `reported_ns`, after stored events have been followed. A counter that skips many probably also
+    /// numbers events that are not stored, so it loses all of them, and may have continued further.
+    pub fn drop_gaps_of_stored(&self, reported_ns: u64) {
         for mut stripe in self.each_stripe() {
-            let all = stripe.counters.iter_mut().filter_map(|(_, counter)| counter.progress.as_mut());
-            all.for_each(|progress| progress.may_be_behind |= progress.has_gaps);
-            *stripe.gaps = Default::default();
+            for counter in stripe.gaps.drop_stored(reported_ns) {
+                let progress = stripe.counters.get_mut(&counter).and_then(|counter| counter.progress.as_mut());
+                progress.into_iter().for_each(|progress| progress.may_be_behind = true);
+            }
         }
     }
 

@@ -131,6 +131,8 @@ fn a_reboot_is_found_although_frames_are_lost_or_late() {
         ((0..30).collect(), (1..30).collect(), Some(0..1)),
         ((0..30).collect(), vec![1, 0, 2], None),
         (vec![1, 0, 2], vec![0, 1, 2], None),
+        (vec![2, 0, 3], vec![0], Some(1..2)),
+        ((10..100).collect(), (0..100).collect(), None),
         ((0..100).collect(), (0..5).chain(100..105).collect(), Some(5..100)),
     ];
     for (before, after, gap) in cases {
@@ -141,6 +143,16 @@ fn a_reboot_is_found_although_frames_are_lost_or_late() {
         );
         assert_eq!(missing(table.ids()), Vec::from_iter(gap), "{before:?}, {after:?}");
     }
+}
+
+#[test]
+fn a_lost_first_frame_is_one_gap() {
+    let table = DedupTable::new(tracking());
+    let gap_counts = [("a", 0), ("b", 1), ("c", 0), ("d", 0)].map(|(payload, first)| {
+        assert_eq!(send(&table, payload, first..5) as u64, 5 - first);
+        missing(table.ids()).len()
+    });
+    assert_eq!(gap_counts, [0, 1, 0, 0]);
 }
 
 #[test]

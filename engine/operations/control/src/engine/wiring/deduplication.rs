@@ -10,6 +10,7 @@ use eventstream_core::frame::{Priority, Transport};
 use eventstream_core::runtime::clock::{Nanos, unix_now};
 use eventstream_dispatch::id_loader::{DedupRules, IdLoader};
 use eventstream_handover::state::{FormerDedup, State};
+use eventstream_ingest::inputs::GRACE_NS;
 use eventstream_storage::format::Contents;
 use eventstream_storage::log::{EventLog, Start, View};
 
@@ -44,7 +45,7 @@ pub(super) fn allocate(config: &Config) -> Option<Claimer> {
     is_used.then(|| Claimer { table: DedupTable::new(table_config(config)), scope: config.dedup.id_scope() })
 }
 
-/// What a start must read from the event log.
+/// The records that a start must read from the event log.
 enum Missing {
     Nothing,
     DeadLetters,
@@ -175,7 +176,7 @@ impl Restoring<'_> {
             processed += loader.insert_all(reader.needing(Contents::IDS))?;
         }
         if follows_numbers {
-            table.drop_gaps_of_stored();
+            table.drop_gaps_of_stored(loader.now.saturating_sub(GRACE_NS));
         }
         // Skip the `shed` queue, because shed events never claimed their ids.
         let mut reader = log.failed.letters().reader_of_ids(since_ns)?;

@@ -30,7 +30,7 @@ pub(super) struct Losses {
     log: FeedLog,
 }
 
-/// What a feed has yet to log.
+/// The problems that a feed has yet to log.
 #[derive(Default)]
 struct FeedLog {
     counts: InputSequence,
