@@ -63,8 +63,9 @@ impl IdLoader<'_> {
         self.now.saturating_sub(self.unix_ns.saturating_sub(record.time_ns))
     }
 
-    /// Inserts the ids of a stream's records as processed. Returns their number.
-    pub fn insert_all(&self, mut reader: Reader) -> Result<u64, StorageError> {
+    /// Inserts the ids of a stream's records from the offset `recent` on, and returns their number. Each gets a whole
+    /// window, because a record has the time of its arrival, and may have waited before its claim.
+    pub fn insert_all(&self, mut reader: Reader, recent: u64) -> Result<u64, StorageError> {
         let table = self.claimer.table.ids();
         let mut count = 0;
         while let Some(item) = reader.read()? {
@@ -78,8 +79,8 @@ impl IdLoader<'_> {
                     time_ns,
                 );
             }
-            if self.rules.is_deduplicated(&record) {
-                self.keys(&record).for_each(|key| _ = table.insert(&key, payload, time_ns));
+            if record.offset >= recent && self.rules.is_deduplicated(&record) {
+                self.keys(&record).for_each(|key| _ = table.insert(&key, payload, self.now));
                 count += 1;
             }
         }
@@ -89,6 +90,6 @@ impl IdLoader<'_> {
     /// Inserts the id of a dead letter. Returns whether it has one that is deduplicated, and that was not processed.
     pub fn insert_dead_letter(&self, letter: &RecordView<'_>) -> bool {
         let keys = self.keys(letter).filter(|_| self.rules.is_deduplicated(letter));
-        keys.filter(|key| self.claimer.table.insert_dead_letter(key, self.time_of(letter))).count() > 0
+        keys.filter(|key| self.claimer.table.insert_dead_letter(key, self.now)).count() > 0
     }
 }

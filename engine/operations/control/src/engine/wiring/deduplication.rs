@@ -172,8 +172,9 @@ impl Restoring<'_> {
                      again; give the stream more space"
                 );
             }
-            let reader = tail.map_or_else(|| view.reader_of_appended(since_ns), Ok)?;
-            processed += loader.insert_all(reader.needing(Contents::IDS))?;
+            let recent = view.reader_of_appended(since_ns)?;
+            let recent_offset = recent.offset();
+            processed += loader.insert_all(tail.unwrap_or(recent).needing(Contents::IDS), recent_offset)?;
         }
         if follows_numbers {
             table.drop_gaps_of_stored(loader.now.saturating_sub(GRACE_NS));
