@@ -61,7 +61,7 @@ impl Positions {
     pub fn payload(&self, request: &Subscription) -> Value {
         let known = self.current.iter().filter_map(|(stream, progress)| Some((stream, progress.next?)));
         let mut payload = request.payload();
-        if let Start::At(at) = &request.start
+        if let Start::At(at) = request.first_event()
             && !self.parked.is_empty()
         {
             // The requested start position belongs to another log.

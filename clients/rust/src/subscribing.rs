@@ -163,6 +163,11 @@ impl Subscribing {
         } else {
             self.request.payload()
         };
+        // If another node lacks the name, the events that wait there must not be skipped. A bridge has its own boundaries.
+        let starts_now = matches!(self.request.first_event(), Start::Live | Start::Latest);
+        if self.was_granted && starts_now && self.request.is_kept_by_engine() && !self.request.is_bridge() {
+            payload["start"] = "earliest".into();
+        }
         // Only the first connection takes over. Otherwise, two clients could keep replacing each other.
         if self.request.takes_over && !self.was_granted {
             payload["take_over"] = true.into();
@@ -334,8 +339,9 @@ impl Subscribing {
         }
         self.note_move(payload);
         self.granted_log.switch_to(self.log.clone(), self.stream.clone(), payload.contains_key("log"));
-        let is_live =
-            !self.request.is_kept_by_engine() && self.request.start == Start::Live && !self.positions.is_resumed();
+        let is_live = !self.request.is_kept_by_engine()
+            && *self.request.first_event() == Start::Live
+            && !self.positions.is_resumed();
         let missing = self.positions.granted(payload).or(is_live.then_some(false)).filter(|_| self.was_granted);
         self.deliveries.extend(missing.map(|is_truncated| Delivery::Reconnected { is_truncated }));
         self.connection.is_replicated = payload.get("replicated").is_some_and(|flag| *flag == true);

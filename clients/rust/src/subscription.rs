@@ -30,7 +30,7 @@ pub enum Start {
 #[derive(Clone, Debug)]
 pub struct Subscription {
     filter: String,
-    pub(crate) start: Start,
+    start: Option<Start>,
     classes: Vec<Class>,
     pub(crate) position_owner: PositionOwner,
     /// The only stream to read, if set.
@@ -55,7 +55,7 @@ impl Subscription {
     pub fn new(filter: &str) -> Self {
         Self {
             filter: filter.to_owned(),
-            start: Start::Live,
+            start: None,
             classes: Vec::new(),
             position_owner: PositionOwner::Client,
             stream: None,
@@ -77,8 +77,14 @@ impl Subscription {
         self.with("where", filter.into())
     }
 
+    /// Sets where to start. By default, a new durable subscription or group starts at the earliest event, and any other
+    /// subscription is live.
     pub fn start(self, start: Start) -> Self {
-        Self { start, ..self }
+        Self { start: Some(start), ..self }
+    }
+
+    pub(crate) fn first_event(&self) -> &Start {
+        self.start.as_ref().unwrap_or(if self.is_kept_by_engine() { &Start::Earliest } else { &Start::Live })
     }
 
     pub fn classes(self, classes: &[Class]) -> Self {
@@ -176,7 +182,7 @@ impl Subscription {
             PositionOwner::Client | PositionOwner::Group(_) if self.takes_over => {
                 "take_over requires a durable subscription: set a durable subscription name".into()
             }
-            _ => match (&self.start, &self.stream) {
+            _ => match (self.first_event(), &self.stream) {
                 (Start::At(at), Some(stream)) if at.stream != *stream => {
                     format!("the start position is in stream {:?}, but the subscription reads {stream:?}", at.stream)
                 }
@@ -196,14 +202,14 @@ impl Subscription {
 
     /// Returns whether the subscription reads from the log at a position that the client tracks.
     pub(crate) fn is_logged(&self) -> bool {
-        (self.start != Start::Live || self.stream.is_some()) && !self.is_kept_by_engine()
+        (*self.first_event() != Start::Live || self.stream.is_some()) && !self.is_kept_by_engine()
     }
 
     pub(crate) fn payload(&self) -> Value {
         let mut payload = self.more.clone();
         payload.insert("sub".into(), SUB.into());
         payload.insert("filter".into(), self.filter.clone().into());
-        let start = match &self.start {
+        let start = match self.first_event() {
             Start::Live => "live".into(),
             Start::Earliest => "earliest".into(),
             Start::Latest => "latest".into(),

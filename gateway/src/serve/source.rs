@@ -120,7 +120,8 @@ impl SubscriptionOptions {
     }
 
     pub fn start(&self) -> Result<Start, Problem> {
-        let text = self.start.as_deref().unwrap_or("live");
+        let default = if self.durable.is_some() || self.group.is_some() { "earliest" } else { "live" };
+        let text = self.start.as_deref().unwrap_or(default);
         Ok(match text {
             "live" => Start::Live,
             "earliest" => Start::Earliest,

@@ -52,9 +52,10 @@ pub struct TailOptions {
     #[arg(long, value_name = "HOST:PORT")]
     address: Option<String>,
     /// Where to start: live, earliest, latest, EPOCH:OFFSET, STREAM:EPOCH:OFFSET, or a time such as 1h (ago), 2026-11-24,
-    /// 2026-11-24T10:30:00+01:00, or @ with seconds or nanoseconds since 1970.
-    #[arg(long, default_value = "live", value_parser = parse_start)]
-    start: Start,
+    /// 2026-11-24T10:30:00+01:00, or @ with seconds or nanoseconds since 1970. Default: earliest for a new --durable or
+    /// --group, and otherwise live.
+    #[arg(long, value_parser = parse_start)]
+    start: Option<Start>,
     /// Print only events of this class: realtime, transactional or batch. May be given several times.
     #[arg(long = "class", value_parser = parse_class)]
     classes: Vec<Class>,
@@ -197,7 +198,8 @@ impl TailOptions {
     }
 
     fn subscription(&self, filter: &str) -> Subscription {
-        let subscription = Subscription::new(filter).start(self.start.clone()).classes(&self.classes);
+        let subscription = Subscription::new(filter).classes(&self.classes);
+        let subscription = self.start.iter().cloned().fold(subscription, Subscription::start);
         let subscription = self.payload_filter.iter().fold(subscription, |all, text| all.where_(text));
         let subscription = self.stream.iter().fold(subscription, |all, stream| all.stream(stream));
         match (&self.durable, &self.group) {
