@@ -61,12 +61,12 @@ fn members_on_several_nodes_get_each_replicated_event_once_and_their_own_nodes_e
 }
 
 #[test]
-fn a_group_that_fails_over_gets_the_new_nodes_events_since_its_creation() {
+fn a_group_that_fails_over_gets_all_events_of_the_new_node() {
     let mut cluster = Cluster::of(3);
     let first = cluster.leader();
     let second = (first + 1) % 3;
-    let request = json!({"sub": 1, "filter": "#", "group": "audit"});
-    publish(cluster.engine(second), "clicks", &[b"before the group"]);
+    let request = json!({"sub": 1, "filter": "#", "group": "audit", "start": "live"});
+    publish(cluster.engine(first), "clicks", &[b"before the group"]);
     let mut member = join_patiently(cluster.engine(first).tcp_port(), &request);
     publish(cluster.engine(second), "clicks", &[b"click 1"]);
     publish(cluster.engine(first), "orders/new", &[b"order 1"]);
@@ -85,28 +85,39 @@ fn a_group_that_fails_over_gets_the_new_nodes_events_since_its_creation() {
 }
 
 #[test]
-fn a_names_start_and_its_moves_apply_on_every_node() {
+fn a_name_that_is_deleted_on_one_node_and_created_again_inherits_no_position_on_any() {
     let cluster = Cluster::of(3);
     let leader = cluster.leader();
     let [first, second] = [1, 2].map(|step| cluster.engine((leader + step) % 3));
-    publish(second, "clicks", &[b"old"]);
-    let cases = [
-        ("history", "earliest", None, "live", "old"),
-        ("news", "live", None, "earliest", "news"),
-        ("skipped", "earliest", Some("end"), "earliest", "skipped"),
-        ("rewound", "live", Some("earliest"), "live", "old"),
-    ];
-    for (name, created_at, moved_to, joined_at, first_payload) in cases {
-        let request = |start| json!({"sub": 1, "filter": "#", "group": name, "start": start});
-        join_patiently(first.tcp_port(), &request(created_at)).unsubscribe(1);
-        if let Some(place) = moved_to {
-            first.ask(&["subscriptions", "move", name, "--to", place]);
-        }
-        let mut member = join_patiently(second.tcp_port(), &request(joined_at));
-        publish(second, "clicks", &[name.as_bytes()]);
-        assert_eq!(member.next_event().unwrap().payload, first_payload.as_bytes(), "{name}");
+    publish(first, "orders/new", &[b"order"]);
+    publish(first, "clicks/new", &[b"click"]);
+    for filter in ["#", "#", "+/new"] {
+        let mut member = join_patiently(first.tcp_port(), &request(filter));
+        assert_eq!(payloads(&mut member, 2), ["click", "order"], "{filter}");
+        member.unsubscribe(1);
+        let delete = || second.command(&["subscriptions", "delete", "audit"]).output().unwrap().status.success();
+        assert!(wait::until(WAIT_TIMEOUT, 100, delete), "{filter}");
     }
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+#[test]
+fn a_node_without_a_leader_delivers_its_own_events_and_then_sends_its_member_away() {
+    let mut cluster = Cluster::of(3);
+    let port = cluster.engine(0).tcp_port();
+    let mut member = join_patiently(port, &request("#"));
+    [1, 2].into_iter().for_each(|node| cluster.kill(node));
+    publish(cluster.engine(0), "clicks", &[b"click 1"]);
+    assert_eq!(payloads(&mut member, 1), ["click 1"]);
+    let members = || {
+        serde_json::from_str::<Value>(&cluster.engine(0).ask(&["subscriptions", "list", "--json"])).unwrap()[0]["members"].clone()
+    };
+    assert!(wait::until(WAIT_TIMEOUT, 200, || members() == 0));
+    assert_eq!(Subscriber::connect(port).refused(&request("#").to_string()), "not_leader");
+
+    publish(cluster.engine(0), "clicks", &[b"click 2"]);
+    assert_eq!(payloads(&mut Subscriber::subscribed(port, request("#")), 1), ["click 2"]);
+    cluster.kill(0);
 }
 
 #[test]
@@ -139,6 +150,7 @@ fn a_paused_node_repeats_nothing_that_its_successor_has_delivered() {
         publish(cluster.engine(paused), "orders/new", &[b"before"]);
         assert_eq!(payloads(&mut holder, 1), ["before"]);
         let mut successor = join(running);
+        cluster.save_positions();
         kill_process(cluster.engine(paused).pid(), Signal::STOP).unwrap();
         std::thread::sleep(Duration::from_secs(4));
         publish(cluster.engine(running), "orders/new", &[b"meanwhile"]);

@@ -14,11 +14,11 @@ fn change_topics(cluster: &mut Cluster, from: &str, to: &str) {
     cluster.leader();
 }
 
-/// Checks what a replay from node 0 and a new group receive.
-fn expect_history(cluster: &Cluster, group: &str, payloads: &[&str]) {
+/// Checks what a replay from node 0 and a new group receive. The group also visits the leader.
+fn expect_history(cluster: &Cluster, group: &str, replayed: &[&str], delivered: &[&str]) {
     let addresses = [0, 1, 2].map(|node| format!("127.0.0.1:{}", cluster.engine(node).tcp_port())).join(",");
     let replay = || Subscription::new("old").start(Start::Earliest);
-    for (subscription, acks) in [(replay(), false), (replay().group(group), true)] {
+    for (subscription, acks, payloads) in [(replay(), false, replayed), (replay().group(group), true, delivered)] {
         let mut reader = Subscriber::new(&addresses, subscription).unwrap();
         for payload in payloads {
             let event = loop {
@@ -79,8 +79,7 @@ fn a_node_that_does_not_lead_keeps_positions_and_history_when_replication_starts
     change(&mut cluster, "'orders/#'", "'pay', 'old'", 1);
     assert!(cluster.engine(0).wait_for_log("deduplication starts over", Duration::from_secs(30)).is_some());
     publish(cluster.engine(1), "old", &[b"2"]);
-    expect_history(&cluster, "replicated", &["1", "2"]);
-    assert!(cluster.engine(1).wait_for_log("does not receive this node's events", Duration::from_secs(30)).is_some());
+    expect_history(&cluster, "replicated", &["1", "2"], &["1", "on another node", "2"]);
     cluster.transfer_leadership_to(0);
     expect(&cluster, &[]);
     publish(cluster.engine(0), "pay", &["a".as_bytes()]);
@@ -89,5 +88,5 @@ fn a_node_that_does_not_lead_keeps_positions_and_history_when_replication_starts
     publish(cluster.engine(0), "pay", &["b".as_bytes()]);
     cluster.wait_until_caught_up();
     expect(&cluster, &["a", "b"]);
-    expect_history(&cluster, "local", &["1", "2", "3"]);
+    expect_history(&cluster, "local", &["1", "2", "3"], &["1", "2", "3"]);
 }

@@ -174,7 +174,7 @@ fn a_leader_saves_the_last_acks_before_it_stops_or_restarts() {
 }
 
 #[test]
-fn only_the_current_leader_lists_and_deletes_subscriptions() {
+fn the_current_leader_lists_subscriptions_and_any_node_deletes_them() {
     let cluster = Cluster::of(3);
     Group::join(&ports_and_addresses(&cluster).1, 1).leave();
     wait_for_zero(&cluster, "members");
@@ -192,10 +192,10 @@ fn only_the_current_leader_lists_and_deletes_subscriptions() {
     let (code, text) = at_follower(&["subscriptions", "list"]);
     assert!(code == Some(0) && text.contains("only the cluster's leader lists") && !text.contains("billing"), "{text}");
     let (code, text) = at_follower(&["subscriptions", "delete", "unknown"]);
-    assert!(code == Some(2) && text.contains("is not the cluster's leader"), "{text}");
+    assert!(code == Some(2) && text.contains("no durable subscription or group named unknown"), "{text}");
 
     transfer_leadership(&cluster);
-    let (_, text) = cluster.at_leader(|leader| outcome(leader.command(&["subscriptions", "delete", "billing"])));
+    let (_, text) = at_follower(&["subscriptions", "delete", "billing"]);
     transfer_leadership(&cluster);
     assert_eq!(listed(&cluster), [] as [Value; 0], "the deletion survives leader changes: {text}");
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());

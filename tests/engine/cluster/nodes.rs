@@ -259,6 +259,15 @@ impl Cluster {
         assert!(is_leader("now") || is_leader("already"), "{text}");
     }
 
+    /// Waits until a majority has the acks that the nodes have received so far.
+    pub fn save_positions(&self) {
+        // Each node reports its changes within 400 ms. Creating a name then saves all that the leader has.
+        std::thread::sleep(Duration::from_millis(600));
+        let request =
+            serde_json::json!({"sub": 1, "filter": "orders/none", "durable": format!("{}", fastrand::u64(..))});
+        eventstream_tests::subscriber::Subscriber::subscribed(self.engine(self.leader()).tcp_port(), request);
+    }
+
     /// Waits until all nodes have applied the entries that any node had applied at the time of the call.
     pub fn wait_until_caught_up(&self) {
         let applied = |status: &Value| status["cluster"]["applied_entry"].as_u64().unwrap_or_default();

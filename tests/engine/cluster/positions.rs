@@ -34,10 +34,11 @@ fn a_new_leader_repeats_only_unacknowledged_events_and_any_node_moves_a_name() {
     member.ack(1, &done).unwrap();
     member.ask("$esc/retry", r#"{"sub": 1, "offset": 0, "delay_ms": 3600000}"#);
     settle(&mut member);
-    // Creating a name also saves the positions of the others. This one reads the nodes' own streams too.
+    // This name reads the nodes' own streams too.
     let mut spanning = join(&cluster, first, "audit", "#");
     let all = offsets(&mut spanning, EVENTS);
     spanning.ack(1, &all).unwrap();
+    cluster.save_positions();
     cluster.transfer_leadership_to(second);
     let mut member = join(&cluster, second, "billing", "orders/#");
     assert_eq!(offsets(&mut member, held.len() as u64 - 1), held[1..]);

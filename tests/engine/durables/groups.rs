@@ -123,8 +123,10 @@ fn a_dead_letter_of_a_group_is_replayed_to_that_group() {
     // to this member.
     idle.unsubscribe(1);
     drop(idle);
-    let mut others =
-        Subscriber::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "work/#", "group": "others"}));
+    let mut others = Subscriber::subscribed(
+        engine.tcp_port(),
+        json!({"sub": 1, "filter": "work/#", "group": "others", "start": "live"}),
+    );
     let replayed = engine.ask(&["dlq", "replay", "--reason", "consumer:workers"]);
     let reported = "2 letters replayed: 0 processed, 0 duplicates, 0 failed again; 0 kept; 2 returned to their groups";
     assert_eq!(replayed.trim(), reported);

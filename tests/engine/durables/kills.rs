@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use eventstream_core::frame::Priority;
+use eventstream_names::{Changes, SavedPosition};
+use eventstream_storage::checked_line;
 use eventstream_tests::acks::frame_with_ack;
 use eventstream_tests::client::{WAIT_TIMEOUT, connect};
 use eventstream_tests::data_directory::DataDir;
@@ -15,6 +17,7 @@ use eventstream_tests::engine_process::Setup;
 use eventstream_tests::publisher::{Publisher, payload_of};
 use eventstream_tests::subscriber::{Delivered, Subscriber};
 use fastrand::Rng;
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use super::LIMITS;
@@ -106,12 +109,18 @@ fn subscriber(port: u16, memory: &mut Memory, random: &mut Rng, gone: &AtomicBoo
 }
 
 /// Reads the subscription's position from disk. Returns the next offset and the unacknowledged offsets before it.
-fn kept(dir: &DataDir, file: &str) -> Option<(u64, HashSet<u64>)> {
-    let text = std::fs::read_to_string(dir.path().join("subscriptions").join(file)).ok()?;
-    let line = text.lines().nth(1)?;
-    let saved: Value = serde_json::from_str(&line[9..]).expect("JSON after the checksum");
-    let undone = saved["undone"].as_array().expect("a list");
-    Some((saved["next"].as_u64()?, undone.iter().map(|one| one[0].as_u64().expect("an offset")).collect()))
+fn kept(dir: &DataDir) -> Option<(u64, HashSet<u64>)> {
+    let text = std::fs::read_to_string(dir.path().join("subscriptions/positions")).ok()?;
+    let mut position = None;
+    // The last line may be torn.
+    for entry in text.lines().skip(1).filter_map(|line| checked_line::decode::<Vec<Value>>(line.as_bytes())).flatten() {
+        if let Some(whole) = entry.pointer("/name/cursors/0/position") {
+            position = Some(SavedPosition::deserialize(whole).unwrap());
+        } else if let Some(changes) = entry.pointer("/cursor/3") {
+            position.as_mut()?.apply(&Changes::deserialize(changes).unwrap());
+        }
+    }
+    position.map(|it: SavedPosition| (it.next, it.records().map(|(offset, _)| offset).collect()))
 }
 
 struct Kills {
@@ -154,7 +163,7 @@ topics:
                 scope.spawn(move || publisher.publish(port, stop));
             }
             scope.spawn(move || subscriber(port, memory, random, stop));
-            while kept(dir, "positions").is_none_or(|(next, _)| next <= before) {
+            while kept(dir).is_none_or(|(next, _)| next <= before) {
                 assert!(waited.elapsed() < WAIT_TIMEOUT, "no position is written");
                 std::thread::sleep(Duration::from_millis(5));
             }
@@ -171,9 +180,7 @@ topics:
         self.seen = self.memory.seen.keys().map(|(_, offset)| *offset).collect();
         let is_late = |time: &&Instant| killed.saturating_duration_since(**time) <= POSITIONS_AGE;
         self.seen_last = self.memory.times.iter().rev().take_while(is_late).count();
-        // A power cut before the directory is synced can undo the first write of `positions`. The subscription is then
-        // in the `added` file.
-        self.kept = kept(&self.dir, "positions").or_else(|| kept(&self.dir, "added")).expect("the position was saved");
+        self.kept = kept(&self.dir).expect("the position was saved");
         assert!(self.kept.1.len() <= MAX_IN_FLIGHT, "{:?}", self.kept.1);
     }
 

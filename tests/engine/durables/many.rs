@@ -48,8 +48,7 @@ fn each_of_many_subscriptions_gets_its_events_once_and_in_order() {
     assert_eq!(ended.processed(), EVENTS);
 }
 
-/// New subscriptions keep the delivery thread busy with disk writes, while far more requests arrive than its queue
-/// holds.
+/// Far more requests arrive than the delivery thread's queue holds, while new subscriptions wait for the disk.
 #[test]
 fn requests_wait_when_the_queue_is_full() {
     const NAMES: u32 = 300;

@@ -39,8 +39,10 @@ fn text(events: &[Delivered]) -> String {
 fn an_absent_group_receives_the_events_of_several_moves_in_order() {
     let dir = DataDir::new();
     let mut engine = start(&dir, "");
-    publish(&engine, "orders/eu", &[b"too early"]);
-    join(&engine, None).unsubscribe(1);
+    publish(&engine, "orders/eu", &[b"done"]);
+    let mut member = join(&engine, None);
+    member.take(1, 1);
+    member.unsubscribe(1);
     for (payload, streams) in [(b"a", ALL), (b"b", ""), (b"c", "{name: sales, topics: ['orders/#']}")] {
         publish(&engine, "orders/eu", &[payload, payload]);
         engine = restart(engine, &dir, streams);
@@ -99,8 +101,12 @@ fn a_removed_stream_that_ends_with_other_topics_does_not_hold_up_the_next() {
     join(&engine, Some("shop")).unsubscribe(1);
     publish(&engine, "pay", &[b"other"]);
     engine.drain().assert_balanced();
-    // Older versions write neither file.
-    ["retention", "subscriptions/moves"].iter().for_each(|file| std::fs::remove_file(dir.path().join(file)).unwrap());
+    // Older versions write neither this file nor the layouts, which are the first record.
+    std::fs::remove_file(dir.path().join("retention")).unwrap();
+    let positions = dir.path().join("subscriptions/positions");
+    let name = std::fs::read_to_string(&positions).unwrap().split_inclusive('\n').nth(2).unwrap().to_owned();
+    std::fs::write(positions, eventstream_storage::checked_line::encode(&json!({"format": 2, "names": 1})) + &name)
+        .unwrap();
     let engine = start(&dir, "");
     publish(&engine, "orders/eu", &[b"a"]);
     assert_eq!(text(&join(&engine, Some("shop")).take(1, 1)), "a");
@@ -131,7 +137,7 @@ fn a_group_receives_the_events_of_a_run_that_could_not_save_its_streams() {
     let engine = start(&dir, "");
     join(&engine, None).unsubscribe(1);
     engine.drain().assert_balanced();
-    // Every save goes through a file with this name.
+    // A run's first save goes through a file with this name.
     let obstacle = dir.path().join("subscriptions/positions.new");
     std::fs::create_dir(&obstacle).unwrap();
     let engine = start(&dir, ALL);

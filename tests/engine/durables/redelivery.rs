@@ -257,7 +257,7 @@ fn a_bridge_is_notified_of_its_first_unacknowledged_event_after_a_save() {
     let engine = start(&dir, "");
     publish(&engine, "a", &[b"before the group"]);
     let claim = json!({"name": "b", "has_journal": true});
-    let request = json!({"sub": 1, "filter": "#", "group": "b", "runs": true, "bridge": claim});
+    let request = json!({"sub": 1, "filter": "#", "group": "b", "start": "live", "runs": true, "bridge": claim});
     let mut member = Subscriber::subscribed(engine.tcp_port(), request);
     let mut notices = Vec::new();
     // Each ack leads to another save. The event at offset 1 gets none.

@@ -127,7 +127,7 @@ fn populate(data: &Path) {
     let output =
         tail.arg(format!("--address=127.0.0.1:{}", engine.tcp_port())).env("EVENTSTREAM_TOKEN", token).output();
     engine.drain().assert_balanced();
-    assert!(data.join("subscriptions/owners").exists(), "{output:?}");
+    assert!(fs::read_to_string(data.join("subscriptions/positions")).unwrap().contains("owner"), "{output:?}");
 }
 
 /// A data directory and its backup, in memory, where syncs take no time.

@@ -114,12 +114,14 @@ fn lines_since_the_saved_position_are_skipped_until_the_group_is_deleted() {
         files.values().flat_map(|text| text.lines()).count()
     };
     let engine = self::engine(&dir);
-    let obstacle = dir.path().join("subscriptions/positions.new");
     publish(&engine, payloads(0..100, 1));
-    fs::create_dir_all(obstacle.join("occupied")).unwrap();
     assert_eq!(run(&engine), 100);
     engine.kill();
-    fs::remove_dir_all(obstacle).unwrap();
+    // Only the first save survives, which has created the group.
+    let positions = dir.path().join("subscriptions/positions");
+    let text = fs::read_to_string(&positions).unwrap();
+    fs::write(positions, String::from_iter(text.split_inclusive('\n').filter(|line| !line.contains("[{\"cursor\""))))
+        .unwrap();
     let engine = self::engine(&dir);
     assert_eq!(run(&engine), 0);
     wait_until("an empty group", || group(&engine)["members"] == 0);

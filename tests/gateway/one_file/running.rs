@@ -7,6 +7,7 @@ use std::{fs, thread};
 
 use eventstream_storage::log::Trust;
 use eventstream_support::process::capture;
+use eventstream_tests::bridge::web::{Reply, Server};
 use eventstream_tests::bridge::{Gateway, WAIT_TIMEOUT, child_of, publish, publish_to, wait_until};
 use eventstream_tests::data_directory::{DataDir, map_records};
 use eventstream_tests::engine_process::{Engine, Setup, finding};
@@ -283,24 +284,47 @@ fn a_merge_keeps_the_events_in_transit_of_a_renamed_topic() {
 }
 
 #[test]
-fn a_new_filter_counts_the_replicated_events_that_it_skips() {
+fn an_edit_keeps_the_replicated_backlog_also_under_the_next_leader() {
     let dirs = [(); 3].map(|()| DataDir::new());
     let ports = ports::free_ports::<3>();
-    let config = |at: usize, filter: &str| {
-        let bridges = json!([{"name": "out", "filter": filter, "target": {"http": {"url": "http://127.0.0.1:1"}}}]);
+    let [port] = ports::free_ports();
+    let config = |at: usize, filter: &str, condition: &str, port: u16| {
+        let target = json!({"http": {"url": format!("http://127.0.0.1:{port}")}});
+        let bridges = json!([{"name": "out", "filter": filter, "where": condition, "target": target}]);
         dirs[at].storage("") + &cluster(ports, at, "+/+") + &format!("bridges: {bridges}\n")
     };
-    let nodes = [0, 1, 2].map(|at| setup(&config(at, "orders/+")).launch()).map(Engine::ready);
-    let any_has =
-        |key: &str, value: serde_json::Value| nodes.iter().any(|node| node.status()["bridges"][0][key] == value);
-    // The first event matches both filters, and the second neither.
-    publish_to(&nodes[0], ["orders/2", "other/1", "orders/1"].map(|topic| (topic.to_owned(), "a".into())));
-    wait_until("a backlog", || any_has("state", json!("failing")));
-    (0..3).for_each(|at| assert!(reload(&nodes[at], &config(at, "+/2")).unwrap().contains("first widen")));
-    wait_until("the count", || any_has("excluded", json!(1)));
-    wait_until("the finding", || {
-        nodes.iter().any(|it| it.status()["findings"].to_string().contains("events_excluded"))
+    let mut nodes =
+        Vec::from([0, 1, 2].map(|at| setup(&config(at, "old/+", "n < 2", port)).launch()).map(Engine::ready));
+    let publish = |node: &Engine, round: &str| {
+        let event = |(topic, n)| (format!("{topic}/{round}"), json!({"n": n}).to_string().into());
+        publish_to(node, [("old", 1), ("old", 2), ("new", 1), ("new", 2)].map(event));
+    };
+    let failing = |nodes: &[Engine]| nodes.iter().position(|node| node.status()["bridges"][0]["state"] == "failing");
+    publish(&nodes[0], "before");
+    wait_until("a backlog", || failing(&nodes).is_some());
+    (0..3).for_each(|at| {
+        assert!(reload(&nodes[at], &config(at, "new/+", "n >= 2", port)).unwrap().contains("first widen"))
     });
+    let has_edit = |node: &Engine| node.ask(&["subscriptions", "list", "--json"]).contains("new/+");
+    wait_until("the edit", || nodes.iter().any(has_edit) && failing(&nodes).is_some());
+    publish(&nodes[0], "after");
+
+    let leader = nodes.iter().position(has_edit).unwrap();
+    nodes.remove(leader).kill();
+    let server = Server::new();
+    for (node, at) in nodes.iter().zip((0..3).filter(|at| *at != leader)) {
+        reload(node, &config(at, "new/+", "n >= 2", server.port())).unwrap();
+    }
+    let server = server.answer(|_| Reply { status: 200, body: String::new() });
+    let delivered = || {
+        let lines = Vec::from_iter(server.requests().iter().flat_map(|request| request.body.lines().map(String::from)));
+        let event = |line: &String| serde_json::from_str::<serde_json::Value>(line).unwrap();
+        Vec::from_iter(lines.iter().map(event).map(|it| json!([it["topic"], it["payload"].to_string().contains('1')])))
+    };
+    wait_until("the events", || delivered().len() >= 2);
+    let mut delivered = delivered();
+    delivered.sort_by_key(ToString::to_string);
+    assert_eq!(delivered, [json!(["new/after", false]), json!(["old/before", true])]);
     nodes.into_iter().for_each(Engine::kill);
 }
 

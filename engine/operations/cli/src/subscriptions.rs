@@ -116,7 +116,7 @@ fn left_out(cluster: &Value) -> Option<String> {
     let leader = cluster["leader"]
         .as_u64()
         .map_or_else(|| "there is currently no leader".to_owned(), |id| format!("run this command on node {id}"));
-    Some(format!("only the cluster's leader lists subscriptions to replicated topics; {leader}"))
+    Some(format!("only the cluster's leader lists all subscriptions to replicated topics; {leader}"))
 }
 
 fn table(response: Value) -> Result<String, String> {

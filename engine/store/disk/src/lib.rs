@@ -8,6 +8,7 @@
 //!   entry is durable only after [`Disk::sync_directory`].
 #![forbid(unsafe_code)]
 
+pub mod checked_line;
 #[cfg(any(test, feature = "fault-injection"))]
 pub mod fault;
 pub mod pinned;

@@ -24,7 +24,6 @@
 #![forbid(unsafe_code)]
 
 pub mod backup;
-pub mod checked_line;
 mod consumer_letters;
 pub mod directory;
 pub mod disk;
@@ -65,7 +64,7 @@ pub use consumer_letters::{
     consumer_letters,
 };
 pub use error::StorageError;
-pub use eventstream_disk::pinned;
+pub use eventstream_disk::{checked_line, pinned};
 pub use feed::{
     BATCHES, FeedProgress, LONG_LINGER_NS, LingerDeadline, LogConsumer, LogOutcome, LogProducer, OUTSTANDING_MAX,
     Settled, feed, feed_bytes,

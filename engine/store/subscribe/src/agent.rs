@@ -1,7 +1,7 @@
 //! The delivery agent, which reads events from the workers and the log and writes them to subscribers.
 //!
-//! - **Thread**: a dedicated runner, separate from the data threads, because it may block on the disk and because
-//!   sending costs more than all earlier stages together. It never blocks on a subscriber.
+//! - **Thread**: a dedicated runner, separate from the data threads, because reading the log may block and because
+//!   sending costs more than all earlier stages together. It never waits for a subscriber, a write or another node.
 //! - **Input**: batches of live events from the workers of classes that are not logged, log records, and client
 //!   requests.
 //! - **Output**: frames on the subscribers' sockets.
@@ -13,6 +13,7 @@
 
 mod compiling;
 mod memory;
+mod opening;
 mod permissions;
 mod requests;
 mod searches;
@@ -34,8 +35,9 @@ use rustix::event::{Timespec, epoll};
 
 use self::compiling::Compiler;
 use self::memory::MemoryUse;
+use self::opening::Openings;
 use super::client::Client;
-use super::durable::{DurableConsumers, DurableSpec};
+use super::durable::{DurableSpec, Names};
 use super::fan_out::{FanOuts, Rendered};
 use super::filter::{FilterBudget, PAUSE};
 use super::interest::Interest;
@@ -84,7 +86,6 @@ pub struct DeliverySpec {
     pub logged: [bool; 3],
     pub interest: Arc<Interest>,
     pub limits: DeliveryLimits,
-    pub kept: DurableSpec,
     /// The handle that signals to the log writer whether the log has any readers.
     pub readers: Option<LogReaders>,
     pub clock: Clock,
@@ -96,8 +97,9 @@ pub struct DeliveryAgent {
     clients: HashMap<ConnectionKey, Client>,
     fan_outs: FanOuts,
     cursors: HashMap<(ConnectionKey, u32), Cursor>,
-    durable: DurableConsumers,
+    names: Names,
     compiler: Compiler,
+    openings: Openings,
     /// The time until which the thread polls for live events. `None` if it always sleeps.
     spin_deadline: Option<Nanos>,
     filter_budget: FilterBudget,
@@ -130,12 +132,12 @@ pub struct DeliveryAgent {
 }
 
 impl DeliveryAgent {
-    pub fn new(mut spec: DeliverySpec) -> Result<Self, String> {
+    pub fn new(spec: DeliverySpec, durable: DurableSpec) -> Result<Self, String> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)
             .map_err(|error| format!("cannot poll subscribers' sockets: {error}"))?;
-        let durable = DurableConsumers::new(std::mem::take(&mut spec.kept), &spec.streams, spec.clock.now());
         Ok(Self {
-            durable,
+            names: Names::new(durable, &spec.streams),
+            openings: Openings::default(),
             fan_outs: FanOuts::with_round_bytes(spec.limits.round_bytes()),
             spec,
             epoll,
@@ -190,7 +192,7 @@ impl DeliveryAgent {
     }
 
     fn close(&mut self, connection: ConnectionKey) {
-        self.compiler.cancel(connection);
+        self.cancel_opening(connection);
         self.searches.cancel(connection);
         self.remove_all(connection);
         if let Some(mut client) = self.clients.remove(&connection) {
@@ -249,7 +251,7 @@ impl Agent for DeliveryAgent {
         // The delivery agent is not on the data path, so it may allocate.
         off_data_path(|| {
             self.limit_memory();
-            let mut work = self.take_requests(CYCLE_REQUESTS) + self.take_compiled();
+            let mut work = self.take_requests(CYCLE_REQUESTS) + self.advance_openings();
             self.has_paused_reader = false;
             if let Some(readers) = &self.spec.readers {
                 readers.set(!self.clients.is_empty());
@@ -286,14 +288,14 @@ impl Agent for DeliveryAgent {
 
     fn blocking(&self) -> Blocking {
         let is_failing = self.disk_retry_at > self.now;
-        if self.has_more || (self.durable.has_more() && !is_failing) {
+        if self.has_more || (self.names.has_more() && !is_failing) {
             return Blocking::Forbidden;
         }
         let turn = self.waits_for_write_lock.then_some(self.now + WRITE_LOCK_RETRY_NS);
         let disk = is_failing.then_some(self.disk_retry_at);
-        let kept = self.durable.due().map(|due| if is_failing { due.max(self.disk_retry_at) } else { due });
-        let filters = (self.has_paused_reader || self.compiler.is_busy()).then(|| self.now + PAUSE.as_nanos() as Nanos);
-        match turn.into_iter().chain(disk).chain(kept).chain(filters).min() {
+        let kept = self.names.due(self.now).map(|due| if is_failing { due.max(self.disk_retry_at) } else { due });
+        let filters = self.has_paused_reader.then(|| self.now + PAUSE.as_nanos() as Nanos);
+        match turn.into_iter().chain(disk).chain(kept).chain(filters).chain(self.openings.due()).min() {
             Some(due) => Blocking::Until(due),
             None => Blocking::Allowed,
         }
@@ -323,7 +325,7 @@ impl Agent for DeliveryAgent {
         self.poll_readiness();
         let connections: Vec<ConnectionKey> = self.clients.keys().copied().collect();
         connections.into_iter().for_each(|connection| self.close(connection));
-        self.durable.close(self.now);
+        self.names.close(&self.spec.streams, &self.spec.clock);
         self.publish_waiting();
         self.counters.flush();
     }

@@ -50,14 +50,6 @@ pub enum Response {
 }
 
 impl ClientRequest {
-    /// Returns the subscription that the request opens, if any.
-    pub fn subscription(&self) -> Option<&Subscribe> {
-        match self {
-            Self::Subscribe(subscribe) => Some(subscribe),
-            _ => None,
-        }
-    }
-
     /// Returns the number of the subscription that the request refers to.
     pub fn sub(&self) -> u32 {
         match self {
@@ -210,9 +202,9 @@ mod tests {
     #[test]
     fn only_a_durable_name_can_be_taken_over() {
         let taken = ask(SUBSCRIBE, r#"{"sub":1,"filter":"a","durable":"d","take_over":true}"#);
-        assert!(taken.unwrap().subscription().unwrap().take_over);
+        assert!(matches!(taken, Ok(ClientRequest::Subscribe(asked)) if asked.take_over));
         let joined = ask(SUBSCRIBE, r#"{"sub":1,"filter":"a","durable":"d","take_over":false}"#);
-        assert!(!joined.unwrap().subscription().unwrap().take_over);
+        assert!(matches!(joined, Ok(ClientRequest::Subscribe(asked)) if !asked.take_over));
         for name in ["", r#","group":"g""#] {
             let (sub, refusal) =
                 ask(SUBSCRIBE, &format!(r#"{{"sub":1,"filter":"a","take_over":true{name}}}"#)).unwrap_err();
@@ -223,7 +215,9 @@ mod tests {
     #[test]
     fn only_a_client_that_keeps_its_position_can_resume() {
         let resume = |keys: &str| ask(SUBSCRIBE, &format!(r#"{{"sub":1,"filter":"a","resume":{{"s":[1,2]}}{keys}}}"#));
-        assert!(resume(r#","start":"earliest""#).unwrap().subscription().unwrap().resume.is_some());
+        assert!(
+            matches!(resume(r#","start":"earliest""#), Ok(ClientRequest::Subscribe(asked)) if asked.resume.is_some())
+        );
         for keys in ["", r#","start":"earliest","group":"g""#] {
             assert!(resume(keys).unwrap_err().1.message.starts_with("`resume` "), "{keys}");
         }

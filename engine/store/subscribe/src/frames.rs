@@ -143,8 +143,8 @@ pub(crate) struct Acceptance {
     /// Offsets from before a bridge's last edit, with their filter, if any, and their `where`, if it is known.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub selections: Vec<(Range<u64>, Option<String>, Option<String>)>,
-    /// The UNIX time at which an operator last moved the consumer, or 0.
-    #[serde(skip_serializing_if = "super::durable::is_zero")]
+    /// The UNIX time at which an operator last moved the name, or 0.
+    #[serde(skip_serializing_if = "eventstream_names::is_zero")]
     pub moved_ns: u64,
 }
 

@@ -4,7 +4,7 @@
 //!  worker ─ interest? ─► live link ──┐
 //!                                    ├─► delivery agent ─► matcher ─► fan-outs encode ─► sockets
 //!  event log ─────────► readers ─────┘          ▲
-//!  positions on disk ◄─► durable consumers ─────┤
+//!  disk and leader ◄──► durable names ──────────┤
 //!  TCP reader ─ requests ─ link ────────────────┘
 //! ```
 //!
@@ -36,10 +36,14 @@ mod reading;
 pub mod request;
 mod resume;
 mod routing;
+mod sync_wait;
 mod write_lock;
 
 pub use agent::{DeliveryAgent, DeliveryLimits, DeliverySpec};
-pub use durable::{Destination, DurableSpec, LeaderCall, Listed, NameKind, Positions, Saving, SharedPositions, Store};
+pub use durable::{ClusterLink, Done, DurableSpec, Listed, Store};
+pub use eventstream_names::NameKind;
+pub use eventstream_names::calls::Destination;
+pub use eventstream_names::registry::Entries;
 pub use frames::Refusal;
 pub use interest::Interest;
 pub use link::NotSent;

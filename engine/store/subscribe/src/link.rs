@@ -12,10 +12,12 @@ use std::time::Duration;
 
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_core::runtime::waker::Waker;
+use eventstream_names::NameKind;
+use eventstream_names::calls::Destination;
 use eventstream_protocol::control::SEARCH_SUB;
 
 use super::client_request::{ClientRequest, Notices};
-use super::durable::{BridgeEdit, Destination, Listed, NameKind, Offsets};
+use super::durable::{BridgeEdit, Listed, Offsets};
 use super::frames::Refusal;
 use super::request::Refused;
 use super::write_lock::WriteLock;
@@ -192,7 +194,7 @@ impl SubscriptionLink {
     }
 
     /// Sends a message that must not be lost, blocking if the channel is full. The wait is bounded, because the
-    /// delivery agent itself blocks only on the disk.
+    /// delivery agent itself blocks only to read the log.
     pub fn send_surely(&self, message: Message) {
         if let Err(TrySendError::Full(message)) = self.messages.try_send(message) {
             self.waker.wake();

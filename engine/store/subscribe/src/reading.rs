@@ -5,7 +5,7 @@
 //! starts in the past or resumes after a crash therefore reads records in the same way as any other. There is no
 //! switchover at which a record could be missed or duplicated.
 //!
-//! - **Thread**: the delivery agent's runner, which may block on the disk.
+//! - **Thread**: the delivery agent's runner, which blocks only on a read that misses the page cache.
 //! - **Invariant**: a cursor joins the tail only at the offset that the tail reads next.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -69,7 +69,7 @@ pub(super) fn is_wanted(record: &RecordView<'_>, classes: [bool; 3], filter: &mu
         && filter.as_mut().is_none_or(|filter| filter.passes_logged(record.event().payload()))
 }
 
-pub(super) fn is_selected(record: &RecordView<'_>, moved: Option<&MovedTopics>) -> bool {
+fn is_selected(record: &RecordView<'_>, moved: Option<&MovedTopics>) -> bool {
     moved.is_none_or(|moved| {
         record.offset < moved.selects_from || moved.selection.contains(record.event().topic_bytes())
     })
@@ -111,13 +111,12 @@ impl Streams {
     }
 
     pub fn is_replicated(&self, name: &str) -> bool {
-        self.replicated_name() == Some(name)
+        self.replicated_names().any(|replicated| replicated == name)
     }
 
-    /// Returns the view of the cluster's stream, if the topic is replicated.
-    pub(crate) fn replicated_view(&self, topic: &[u8]) -> Option<&Arc<View>> {
-        let has_topic = |stream: &&Stream| stream.topics.iter().any(|filter| filter.matches(topic));
-        self.0.iter().filter(|stream| stream.is_replicated).find(has_topic).map(|stream| &stream.view)
+    /// Returns whether a topic is stored in a replicated stream.
+    pub(crate) fn replicates(&self, topic: &[u8]) -> bool {
+        self.0.iter().any(|stream| stream.is_replicated && stream.topics.iter().any(|filter| filter.matches(topic)))
     }
 
     /// Returns the stream that stores the topics matching `filter`. Returns `default` if those topics are spread over
@@ -144,8 +143,8 @@ impl Streams {
         self.view(self.find(name)?)
     }
 
-    pub(super) fn replicated_name(&self) -> Option<&str> {
-        self.0.iter().find(|stream| stream.is_replicated).map(|stream| &*stream.view.stream)
+    pub(super) fn replicated_names(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().take_while(|stream| stream.is_replicated).map(|stream| &*stream.view.stream)
     }
 
     /// Returns the offset of the first record that this run writes to a local stream.
@@ -311,7 +310,7 @@ pub struct Cursor {
     pub(super) lease: Lease,
     only: Option<usize>,
     tags_streams: bool,
-    /// Set if the cursor reads ahead of a consumer that has followed its topics.
+    /// Set if the cursor reads ahead of a name that has followed its topics.
     pub(super) moved: Option<MovedTopics>,
     /// The end of each stream at the moves that the cursor has not passed, oldest first.
     pub(super) barriers: VecDeque<BTreeMap<String, u64>>,

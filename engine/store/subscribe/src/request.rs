@@ -200,6 +200,7 @@ pub fn subscribe(payload: &[u8]) -> Result<Subscribe, Refused> {
         return Err(refuse("classes: must list at least one class".into()));
     }
     let from = match &wire.start {
+        None if wire.durable.is_some() || wire.group.is_some() => StartFrom::Earliest,
         None => StartFrom::Live,
         Some(Start::Word(word)) => word.clone(),
         Some(Start::At(At { epoch, offset, stream })) => {

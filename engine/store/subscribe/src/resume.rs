@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use eventstream_storage::log::{Position, Start, Truncated};
 use serde::Serialize;
 
-use super::durable::{DurableConsumers, NOT_LEADER, no_such_stream, truncated, unreadable};
+use super::durable::{NOT_LEADER, Names, no_such_stream, truncated, unreadable};
 use super::fan_out::Kind;
 use super::frames::Refusal;
 use super::reading::{Cursor, Streams, last_match};
@@ -42,16 +42,17 @@ pub(crate) fn open_cursor(
     streams: &Streams,
     asked: &Subscribe,
     kind: &Kind,
-    consumers: &DurableConsumers,
+    names: &Names,
 ) -> Result<(Cursor, Vec<StreamStart>), Refusal> {
     let resume = asked.resume.as_ref();
     // Only the leader is known to have all committed events.
-    let is_leader = consumers.is_leader();
-    let (followed, moved) = consumers.followed_stream(asked).unzip();
+    let is_leader = names.is_leader();
+    let (followed, moved) = names.followed_stream(asked).unzip();
     let at = |position| Start::At(if moved.is_some() { StreamTag::strip(position) } else { position });
     let is_added = |name: &str| {
-        let mut local = resume.into_iter().flatten().filter(|(known, _)| streams.replicated_name() != Some(known));
-        only_stream(asked).is_none() && local.any(|(known, (_, offset))| consumers.is_added_since(name, known, *offset))
+        let mut local = resume.into_iter().flatten().filter(|(known, _)| !streams.is_replicated(known));
+        only_stream(asked).is_none()
+            && local.any(|(known, (_, offset))| names.layouts.is_added_since(name, known, *offset))
     };
     let only = followed.or(only_stream(asked));
     let only = only.map(|name| streams.find(name).ok_or_else(|| no_such_stream(name))).transpose()?;
@@ -101,7 +102,7 @@ pub(crate) fn open_cursor(
     }
     let mut cursor = Cursor::new(kind, readers, only);
     cursor.moved = moved;
-    cursor.barriers = consumers.barriers(&asked.filter, streams);
+    cursor.barriers = names.layouts.periods(&asked.filter, streams);
     Ok((cursor, if resume.is_some() { starts } else { Vec::new() }))
 }
 

@@ -1,7 +1,5 @@
 //! Describes which stream stores which topics, and how a subscription presents events whose topics have moved.
 
-use std::sync::Arc;
-
 use eventstream_storage::{Position, TopicFilter};
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +29,7 @@ impl From<SavedFilter> for String {
 pub(super) struct Routing(pub Vec<(String, Vec<SavedFilter>)>);
 
 /// The topics that one stream stores under some [`Routing`]. The default selects all topics.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Selection {
     /// Empty if all topics are included.
     included: Vec<SavedFilter>,
@@ -135,7 +133,7 @@ impl StreamTag {
 #[derive(Clone)]
 pub(super) struct MovedTopics {
     pub tag: StreamTag,
-    pub selection: Arc<Selection>,
+    pub selection: Selection,
     /// The first offset to which the selection applies.
     pub selects_from: u64,
 }

@@ -123,8 +123,8 @@ pub enum Request {
     },
     /// See [`Node::propose_change`], which also explains when a removed node may be shut down.
     Change { change: Change, answer: Answer<Proposed> },
-    /// See [`Node::propose_position`].
-    Keep { term: u64, name: String, position: Vec<u8>, answer: Answer<Proposed> },
+    /// See [`Node::propose_positions`].
+    Keep { term: u64, entries: Vec<(String, Vec<u8>)>, answer: Answer<Proposed> },
     /// See [`Node::positions`].
     Kept { answer: Answer<Option<Kept>> },
     /// Requests a description of the files that contain applied entries. The response also indicates whether all of

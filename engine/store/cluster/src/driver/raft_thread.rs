@@ -201,8 +201,8 @@ impl<R: Records> RaftThread<R> {
                 let proposed = self.node.propose_change(&change);
                 return self.answer_later(proposed, answer);
             }
-            Request::Keep { term, name, position, answer } => {
-                let proposed = self.node.propose_position(term, &name, &position);
+            Request::Keep { term, entries, answer } => {
+                let proposed = self.node.propose_positions(term, &entries);
                 return self.answer_later(proposed, answer);
             }
             Request::Kept { answer } => {

@@ -272,6 +272,18 @@ impl<R: Records> Node<R> {
         self.note_proposed(proposed, 0, 0)
     }
 
+    /// Proposes positions in their order, up to the first that is refused. Returns the place of the last one.
+    pub(crate) fn propose_positions(&mut self, term: u64, entries: &[(String, Vec<u8>)]) -> Result<Place, Refused> {
+        let mut last = Err(Refused::Pointless("the positions are already stored"));
+        for (name, position) in entries {
+            match self.propose_position(term, name, position) {
+                Err(Refused::Pointless(_)) => {}
+                proposed => last = Ok(proposed?),
+            }
+        }
+        last
+    }
+
     /// Proposes a new position for a durable subscription. An empty position deletes the subscription.
     pub(crate) fn propose_position(&mut self, term: u64, name: &str, position: &[u8]) -> Result<Place, Refused> {
         self.check_term(term)?;

@@ -11,8 +11,8 @@ use super::wire::NodeState;
 use super::wire::operation::What;
 use super::{Operated, Operator};
 
-/// Queue capacity. Each node has at most one request in flight.
-pub(super) const QUEUE_DEPTH: usize = 16;
+/// Queue capacity. Each node has only a few requests in flight.
+pub(super) const QUEUE_DEPTH: usize = 256;
 
 /// Returns the number of dead letters that the application holds, if it knows.
 pub(super) type CountDeadLetters = Box<dyn Fn() -> Option<u64> + Send + Sync>;

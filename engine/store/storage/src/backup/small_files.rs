@@ -10,10 +10,13 @@ use serde_json::Value;
 
 use super::super::error::StorageError;
 use super::super::inventory::state_files::{
-    ADDED, FILTERS, MOVES, OWNERS, POSITIONS, faulty_files, is_intact, lines, names,
+    ADDED, FILTERS, MOVES, OWNERS, POSITIONS, faulty_files, is_intact, lines, names, positions_head,
 };
 use super::target::Target;
 use super::{LOST_IN_BOTH, read_if_present};
+
+/// The files that belong to a positions file of format 1.
+const SIDE_FILES: [&str; 4] = [ADDED, OWNERS, FILTERS, MOVES];
 
 /// The source's small files at one point in time.
 pub(super) struct SmallFiles {
@@ -44,9 +47,11 @@ impl SmallFiles {
         // The owners and filters of the consumers that were lost from `added` must stay too.
         let keeps_positions =
             self.is_worse(POSITIONS, target) || self.faults.contains_key(ADDED) && target.path(ADDED).exists();
+        let is_merged = self.contents.get(POSITIONS).and_then(|it| positions_head(it)).is_some_and(|it| it.format > 1);
         for name in names(|file| file.is_in_backups).rev() {
             // The positions that the backup keeps need the files that belong to them.
-            if keeps_positions && matches!(name, ADDED | OWNERS | FILTERS | MOVES) && target.path(name).exists() {
+            let is_side_file = SIDE_FILES.contains(&name);
+            if is_side_file && (is_merged || keeps_positions && target.path(name).exists()) {
                 continue;
             }
             if self.is_worse(name, target) {
@@ -69,6 +74,11 @@ impl SmallFiles {
                     }
                 }
             }
+        }
+        if is_merged && !keeps_positions {
+            let files = SIDE_FILES.iter().filter(|name| target.path(name).exists());
+            let files = Vec::from_iter(files.filter_map(|name| Some(name.split_once('/')?.1.to_owned())));
+            target.discard("subscriptions", &files)?;
         }
         if !target.has_reported(POSITIONS) {
             target.manifest.positions_modified_ns = self.positions_modified_ns;

@@ -26,7 +26,9 @@ use super::error::StorageError;
 use super::run_file::last_run;
 pub use accepted::AcceptedOffsets;
 pub(crate) use bounds::{Bounds, BoundsFile};
-pub use state_files::{add_checksum, expect_file, faulty_files, forget_file, matches_checksum};
+pub use state_files::{
+    PositionsHead, add_checksum, expect_file, faulty_files, forget_file, matches_checksum, positions_head,
+};
 
 const INVENTORY: &str = "inventory";
 pub(crate) const VERSION: u64 = 1;

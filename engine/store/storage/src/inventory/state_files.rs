@@ -6,6 +6,7 @@ use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::accepted::{ACCEPTED, AcceptedLosses};
@@ -83,6 +84,28 @@ fn lines_as<T: DeserializeOwned>(bytes: &[u8]) -> impl DoubleEndedIterator<Item 
     bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).map(checked_line::decode)
 }
 
+/// The first line of the positions file.
+#[derive(Serialize, Deserialize)]
+pub struct PositionsHead {
+    pub format: u32,
+    /// Number of lines that were written together with this one. Further ones were appended.
+    #[serde(rename = "names")]
+    pub line_count: usize,
+}
+
+pub fn positions_head(bytes: &[u8]) -> Option<PositionsHead> {
+    checked_line::decode(bytes.split(|byte| *byte == b'\n').next()?)
+}
+
+impl PositionsHead {
+    /// Returns whether the file has all its lines. The last appended one may be a write in progress.
+    pub fn is_intact(&self, bytes: &[u8]) -> bool {
+        let lines = Vec::from_iter(bytes.split_inclusive(|byte| *byte == b'\n'));
+        let is_valid = |line: &&[u8]| line.ends_with(b"\n") && checked_line::decode::<IgnoredAny>(line).is_some();
+        lines.get(..lines.len().saturating_sub(1).max(1 + self.line_count)).is_some_and(|it| it.iter().all(is_valid))
+    }
+}
+
 pub(crate) fn is_intact(name: &str, bytes: &[u8]) -> bool {
     // A line can have many megabytes, which would take ten times as much memory as a tree.
     let has_intact_lines = || bytes.ends_with(b"\n") && lines_as::<IgnoredAny>(bytes).all(|line| line.is_some());
@@ -91,10 +114,7 @@ pub(crate) fn is_intact(name: &str, bytes: &[u8]) -> bool {
         TEMPLATES => serde_json::from_slice::<BTreeMap<String, IgnoredAny>>(bytes).is_ok(),
         // The last line may be a write in progress.
         ADDED => lines(bytes).rev().skip(1).all(|line| line.is_some()),
-        POSITIONS => {
-            let mut lines = lines(bytes);
-            has_intact_lines() && lines.next().flatten().is_some_and(|head| head["names"] == lines.count())
-        }
+        POSITIONS => positions_head(bytes).is_some_and(|head| head.is_intact(bytes)),
         OWNERS | FILTERS => bytes.is_empty() || has_intact_lines(),
         _ => has_intact_lines(),
     }
@@ -113,6 +133,7 @@ fn fault(root: &Path, name: &str) -> Option<&'static str> {
     };
     let is_whole = match (name, expected) {
         (ADDED, Some(length)) => bytes.get(..length).is_some_and(|known| lines(known).next_back() != Some(None)),
+        (POSITIONS, Some(length)) => bytes.len() >= length,
         (OWNERS | FILTERS, Some(1..)) => bytes == b"\n" || bytes.ends_with(b"\n\n"),
         _ => true,
     };

@@ -69,6 +69,6 @@ pub use survey::{Cut, Damaged, Findings, Missing, Survey, Surveyed, Trust};
 pub(crate) use syncing::PROMPT_SYNC_NS;
 pub(crate) use times::AppendClock;
 pub(crate) use unwritten::{encoded_records, records_in};
-pub use view::{Segment, View};
+pub use view::{SYNC_WAIT, Segment, View};
 
 pub use crate::format::Position;

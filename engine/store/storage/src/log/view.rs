@@ -236,7 +236,7 @@ pub struct View {
 }
 
 /// The longest wait of a new reader for a sync, and its polling interval.
-const SYNC_WAIT: Duration = Duration::from_millis(50);
+pub const SYNC_WAIT: Duration = Duration::from_millis(50);
 const SYNC_POLL: Duration = Duration::from_micros(200);
 
 impl std::fmt::Debug for View {
@@ -301,13 +301,19 @@ impl View {
         Some(self.readers.get()?.follow(self.follower_count.clone()))
     }
 
-    /// Waits briefly until the written records are readable, unless they get prompt syncs anyway. A new reader would
+    /// Has the written records synced, unless they get prompt syncs anyway, and returns their end. A new reader would
     /// otherwise find the end of the stream up to a whole sync interval in the past.
-    pub fn await_written(&self) {
+    pub fn follow_written(&self) -> Option<(Follower, u64)> {
         let written_offset = self.written_offset.load(Ordering::Relaxed);
-        let follower = (self.end_offset() < written_offset && !self.is_followed()).then(|| self.follow()).flatten();
+        let follower = (self.end_offset() < written_offset && !self.is_followed()).then(|| self.follow())??;
+        Some((follower, written_offset))
+    }
+
+    /// Waits briefly for the records that [`follow_written`](Self::follow_written) covers.
+    pub fn await_written(&self) {
+        let Some((_follower, written_offset)) = self.follow_written() else { return };
         let start = Instant::now();
-        while follower.is_some() && self.end_offset() < written_offset && start.elapsed() < SYNC_WAIT {
+        while self.end_offset() < written_offset && start.elapsed() < SYNC_WAIT {
             std::thread::sleep(SYNC_POLL);
         }
     }

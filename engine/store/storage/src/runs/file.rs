@@ -14,7 +14,7 @@ use crate::state_file::StateFile;
 pub(crate) const RUNS: StateFile<RunsFile> = StateFile::RUNS;
 pub(crate) const FILE: &str = RUNS.name;
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RunsFile {
     /// Unused. 0.5.0 requires the key, and reads this file when it resumes after a failed takeover.
     has_engine_run: bool,

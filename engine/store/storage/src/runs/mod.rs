@@ -4,8 +4,8 @@
 //! event's position. A stored list can also *pin* a consumer's offsets to the log's identity, under which a bridge of
 //! 0.1.0 may have written them.
 //!
-//! - **Threads**: the startup thread begins a run, the delivery agent updates the consumers, and the log writer
-//!   finishes the run.
+//! - **Threads**: the startup thread begins a run, the delivery agent updates the consumers, the writer of positions
+//!   saves them, and the log writer finishes the run.
 //! - **Size**: a run is kept only while it has events, so there are no more runs than segments.
 //! - **Invariant**: no id is used for new events in two runs. An id that is lost is replaced with a random one, because
 //!   a duplicate in the target is better than a discarded event.
@@ -47,6 +47,8 @@ pub struct Runs {
     /// The id of the current run.
     id: String,
     state: Mutex<RunsState>,
+    /// Held during a write instead of `state`, which the delivery agent needs even while the disk is stalled.
+    writing: Mutex<()>,
 }
 
 #[derive(Debug)]
@@ -97,7 +99,14 @@ impl Runs {
         let last_id = file.streams.values().filter_map(StreamRuns::last_id).fold(identity.as_str(), Ord::max);
         let id = if is_first_run { identity.clone() } else { id_after(last_id) };
         let state = RunsState { file, saved, unrecorded_id, views: Vec::new(), save_at: None, is_failing: false };
-        Self { directory: path.to_owned(), has_failed_sync, identity, id, state: Mutex::new(state) }
+        Self {
+            directory: path.to_owned(),
+            has_failed_sync,
+            identity,
+            id,
+            state: Mutex::new(state),
+            writing: Mutex::default(),
+        }
     }
 
     /// Returns the identity of the log.
@@ -116,49 +125,56 @@ impl Runs {
         let mut state = lock(&self.state);
         let (had_file, mut has_unrecorded) = (state.saved.is_some(), false);
         views.for_each(|view| has_unrecorded |= state.begin(view, &self.id));
-        let is_saved = self.save(&mut state).is_ok();
+        drop(state);
+        let is_saved = self.save().is_ok();
         if is_saved || !has_unrecorded {
-            state.unrecorded_id.clone_from(&self.id);
+            lock(&self.state).unrecorded_id.clone_from(&self.id);
         }
         !(had_file && is_saved)
     }
 
     /// Begins an import's run in one stream, before anything is appended.
     pub fn begin_import(&self, view: Arc<View>) -> Result<(), StorageError> {
-        let mut state = lock(&self.state);
-        state.begin(view, &self.id);
-        self.save(&mut state)
+        lock(&self.state).begin(view, &self.id);
+        self.save()
     }
 
     /// Records the end of the run, after the streams are closed. The next start can do without it, so errors are only logged.
     pub fn finish(&self) {
-        let state = &mut *lock(&self.state);
-        for view in &state.views {
-            state.file.streams.entry(view.stream.clone()).or_default().finish(view);
-        }
-        let _ = self.save(state);
-    }
-
-    /// Writes the changes that must be on disk before more events are delivered, and retries a failed write.
-    pub fn save_if_due(&self) {
         let mut state = lock(&self.state);
-        if state.save_at.is_some_and(|time| time <= Instant::now()) {
-            let _ = self.save(&mut state);
+        for view in state.views.clone() {
+            state.file.streams.entry(view.stream.clone()).or_default().finish(&view);
+        }
+        drop(state);
+        let _ = self.save();
+    }
+
+    /// Returns whether there are changes that must be on disk before more events are delivered, or a write to retry.
+    pub fn is_save_due(&self) -> bool {
+        lock(&self.state).save_at.is_some_and(|time| time <= Instant::now())
+    }
+
+    pub fn save_if_due(&self) {
+        if self.is_save_due() {
+            let _ = self.save();
         }
     }
 
-    fn save(&self, state: &mut RunsState) -> Result<(), StorageError> {
-        let written = replace_file(&self.directory, FILE, RUNS.encode(&state.file), &self.has_failed_sync);
+    fn save(&self) -> Result<(), StorageError> {
+        let _writing = lock(&self.writing);
+        let file = lock(&self.state).file.clone();
+        let written = replace_file(&self.directory, FILE, RUNS.encode(&file), &self.has_failed_sync)
+            .inspect(|()| expect_file(&self.directory.join(FILE), 1));
+        let mut state = lock(&self.state);
+        let is_outdated = state.file != file;
         match &written {
-            Ok(()) => {
-                state.saved = Some(state.file.clone());
-                expect_file(&self.directory.join(FILE), 1);
-            }
+            Ok(()) => state.saved = Some(file),
             Err(_) if state.is_failing => {}
             Err(error) => RUNS.warn_unsaved(error),
         }
         state.is_failing = written.is_err();
-        state.save_at = state.is_failing.then(|| Instant::now() + RETRY_DELAY);
+        state.save_at =
+            if state.is_failing { Some(Instant::now() + RETRY_DELAY) } else { is_outdated.then(Instant::now) };
         written
     }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::log::View;
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct StreamRuns {
     /// The id of each run, by its first offset.
     ids: BTreeMap<u64, String>,

@@ -108,7 +108,7 @@ fn stored_pins_give_a_consumers_offsets_the_identity() {
     let pinned = |until: u64| json!({"uses_runs": false, "pins": [{"from": 0, "until": until, "identity": identity}]});
     let consumers = serde_json::from_value(json!({"left": pinned(1), "connected": pinned(u64::MAX)})).unwrap();
     lock(&engine.runs().state).stream("s").unwrap().consumers = consumers;
-    engine.runs().save(&mut lock(&engine.runs().state)).unwrap();
+    engine.runs().save().unwrap();
     let second = &*engine.stop(false);
     let third = &*Engine::start(dir.path()).append().stop(true);
     let engine = Engine::start(dir.path());

@@ -117,13 +117,13 @@ mod tests {
             let open = || DataDirectory::lock_or_make(root.path(), Owner::this("a test", "")).map(drop);
             open().unwrap();
             fs::create_dir(root.path().join("subscriptions")).unwrap();
-            let newer = checked_line::encode(&json!({"a": [7], "format": 2}));
+            let newer = checked_line::encode(&json!({"a": [7], "format": 8}));
             fs::write(root.path().join(name), &newer).unwrap();
             for error in [open(), DataDirectory::open_read_only(root.path()).map(drop)].map(Result::unwrap_err) {
-                assert!(error.path.ends_with(name) && error.to_string().contains("format version 2"), "{error}");
+                assert!(error.path.ends_with(name) && error.to_string().contains("format version 8"), "{error}");
             }
             // A flipped bit is corruption, which the file's reader reports.
-            fs::write(root.path().join(name), newer.replace(":2", ":3")).unwrap();
+            fs::write(root.path().join(name), newer.replace(":8", ":9")).unwrap();
             open().unwrap();
         }
     }

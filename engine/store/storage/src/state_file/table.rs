@@ -27,9 +27,10 @@ macro_rules! state_files {
 // A backup copies `runs` in a step of its own. The files of subscriptions have several lines, and `templates` has a
 // format and a version of its own.
 state_files! {
-    // A backup must read these in this order, because the engine moves entries from `added` to `positions`.
+    // Only `positions` is written. The other four are left from 0.6.0 or earlier until an engine has merged them into it,
+    // so a backup reads `added` first.
     ADDED: "subscriptions/added", None, IRREPLACEABLE, COPIED, "the new subscriptions", "they start over";
-    POSITIONS: "subscriptions/positions", Some(1), IRREPLACEABLE, COPIED, "the positions", "subscriptions start over";
+    POSITIONS: "subscriptions/positions", Some(2), IRREPLACEABLE, COPIED, "the positions", "subscriptions start over";
     OWNERS: "subscriptions/owners", None, IRREPLACEABLE, COPIED, "the owners", "subscriptions have no owner";
     FILTERS: "subscriptions/filters", None, IRREPLACEABLE, COPIED, "the filters", "subscriptions lose their `where`";
     MOVES: "subscriptions/moves", Some(1), IRREPLACEABLE, COPIED, "the moved topics", "their events may be missed";

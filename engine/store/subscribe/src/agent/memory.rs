@@ -63,7 +63,7 @@ impl DeliveryAgent {
             for cursor in self.cursors.values_mut() {
                 self.memory.readers.renew(&mut cursor.lease, cursor.readers.iter_mut().flatten());
             }
-            self.durable.renew_leases(&mut self.memory.readers);
+            self.names.table.renew_reader_memory(&mut self.memory.readers);
         } else if self.memory.added_bytes < limits.round_bytes() {
             return;
         }

@@ -52,10 +52,10 @@ impl DeliveryAgent {
             let key = (connection, *sub);
             let (filter, name) = match self.fan_outs.get(of.fan_out) {
                 Some(fan_out) => (&fan_out.kind.filter, None),
-                None => self.durable.filter_and_name(key).map(|(filter, name)| (filter, Some(name)))?,
+                None => self.names.table.filter_and_name(key).map(|(filter, name)| (filter, Some(name)))?,
             };
             let checked = check_permissions(client, filter, name);
-            Some((*sub, checked.and_then(|()| self.durable.check_member(key, &*identity)).err()?))
+            Some((*sub, checked.and_then(|()| self.names.check_member(key, &*identity)).err()?))
         });
         let Some((sub, refusal)) = refused.or_else(|| self.searches.refusal(connection, client)) else { return };
         if let Some(client) = self.clients.get_mut(&connection) {

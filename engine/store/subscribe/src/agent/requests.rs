@@ -8,20 +8,18 @@ use std::time::Duration;
 use eventstream_core::frame::Class;
 use eventstream_core::tcp_info::since_last_ack;
 use eventstream_metrics::Counter;
-use eventstream_record::PayloadFilter;
 use eventstream_storage::log::View;
 use rustix::event::epoll;
 use rustix::net::sockopt;
 
 use super::super::client::{Client, LogFeed, Sub};
-use super::super::client_request::ClientRequest;
-use super::super::durable::{IN_USE, Joining, Key, NO_TOPICS, NOT_LEADER, STANDBY};
+use super::super::durable::{Halt, IN_USE, JoinStep, Joining, Key, NO_TOPICS, STANDBY};
 use super::super::fan_out::{Kind, wants_logged};
 use super::super::filter::MeteredFilter;
 use super::super::frames::{self, Acceptance, Count, Refusal};
 use super::super::link::{ConnectionKey, Message, NameCommand};
 use super::super::matcher::Place;
-use super::super::request::{Refused, StartFrom, Subscribe};
+use super::super::request::{StartFrom, Subscribe};
 use super::super::resume;
 use super::DeliveryAgent;
 use super::permissions::check_permissions;
@@ -49,7 +47,7 @@ impl DeliveryAgent {
         let mut count = 0;
         while count < count_max {
             let Ok(message) = self.spec.requests.try_recv() else { break };
-            // The health check lists the consumers every second, which must not keep the thread from resting.
+            // The health check lists the names every second, which must not keep the thread from resting.
             count += usize::from(!matches!(message, Message::Names(NameCommand::List(_))));
             match message {
                 Message::Opened { connection, socket, turn } => {
@@ -70,7 +68,7 @@ impl DeliveryAgent {
                     }
                 }
                 Message::Identified { connection, identity } => self.identify(connection, identity),
-                Message::Names(command) => self.run_command(command),
+                Message::Names(command) => self.names.run(command, &self.spec.streams, self.now),
                 Message::ShuttingDown => self.is_shutting_down = true,
                 Message::Closed { stays: true, .. } => {}
                 Message::Closed { connection, .. } => self.close(connection),
@@ -79,33 +77,14 @@ impl DeliveryAgent {
         count
     }
 
-    /// Handles a request. `filter` is its compiled `where`, if it has one.
+    /// Completes a request about a subscription. Only a refusal has not been sent yet.
     pub(super) fn answer(
         &mut self,
         connection: ConnectionKey,
         at_byte: u64,
-        asked: Result<ClientRequest, Refused>,
-        filter: Option<PayloadFilter>,
+        about: Option<u32>,
+        answered: Result<(), Refusal>,
     ) {
-        if !self.clients.contains_key(&connection) {
-            return;
-        }
-        let about = asked.as_ref().map_or_else(|(sub, _)| *sub, |request| Some(request.sub()));
-        let answered = match asked {
-            Ok(ClientRequest::Subscribe(subscribe)) => self.subscribe(connection, &subscribe, filter),
-            Ok(ClientRequest::Unsubscribe(sub)) => self.unsubscribe(connection, sub),
-            Ok(ClientRequest::Count(sub)) => self.count(connection, sub),
-            Ok(ClientRequest::Respond(sub, response)) => {
-                let is_durable = self.durable.respond((connection, sub), response, self.now);
-                self.consumer_result(connection, sub, is_durable)
-            }
-            Ok(ClientRequest::Bridge { sub, report }) => {
-                let is_durable = self.durable.note_bridge((connection, sub), *report);
-                self.consumer_result(connection, sub, is_durable)
-            }
-            Ok(ClientRequest::Search(request)) => self.start_search(connection, &request),
-            Err((_, refusal)) => Err(refusal),
-        };
         let Some(client) = self.clients.get_mut(&connection) else { return };
         if let Err(refusal) = answered {
             client.push_control(|out| frames::error(out, about, &refusal, at_byte, false));
@@ -122,19 +101,11 @@ impl DeliveryAgent {
         self.list(connection);
     }
 
-    fn subscribe(
-        &mut self,
-        connection: ConnectionKey,
-        asked: &Subscribe,
-        filter: Option<PayloadFilter>,
-    ) -> Result<(), Refusal> {
-        if matches!(asked.from, StartFrom::Live | StartFrom::Latest) {
-            self.followed_streams(asked).for_each(|view| view.await_written());
-        }
-        let has_memory = self.check_memory();
-        let Some(client) = self.clients.get_mut(&connection) else { return Ok(()) };
+    /// Checks that a connection may have a further subscription.
+    pub(super) fn check_subscription(&self, connection: ConnectionKey, asked: &Subscribe) -> Result<(), Refusal> {
+        let Some(client) = self.clients.get(&connection) else { return Ok(()) };
         check_permissions(client, &asked.filter, asked.kept.as_ref().map(|options| options.name.as_str()))?;
-        has_memory?;
+        self.check_memory()?;
         let sub = asked.sub;
         if client.subs.contains_key(&sub) {
             let message = format!(
@@ -150,19 +121,22 @@ impl DeliveryAgent {
             );
             return Err(Refusal::new("too_many_subscriptions", message));
         }
-        if filter.is_some() && client.subs.values().filter(|sub| sub.is_filtered).count() >= FILTERS_MAX {
+        if asked.payload_filter.is_some() && client.subs.values().filter(|sub| sub.is_filtered).count() >= FILTERS_MAX {
             let message =
                 format!("the limit of {FILTERS_MAX} subscriptions with `where` on this connection has been reached");
             return Err(Refusal::new("too_many_subscriptions", message));
         }
-        let filter = filter.map(|filter| {
-            let share = client.filter_share.upgrade().unwrap_or_else(|| self.filter_budget.share());
-            client.filter_share = Arc::downgrade(&share);
-            MeteredFilter::new(filter, share)
-        });
-        if asked.kept.is_some() {
-            return self.subscribe_durable(connection, asked, filter.as_ref());
-        }
+        Ok(())
+    }
+
+    /// Opens a subscription without a name.
+    pub(super) fn subscribe(
+        &mut self,
+        connection: ConnectionKey,
+        asked: &Subscribe,
+        filter: Option<MeteredFilter>,
+    ) -> Result<(), Refusal> {
+        let sub = asked.sub;
         let is_live = asked.from == StartFrom::Live && asked.stream.is_none();
         let default = if is_live { [true; 3] } else { self.spec.logged };
         let classes = asked.classes.unwrap_or(default);
@@ -181,11 +155,11 @@ impl DeliveryAgent {
         let follows = has_log && wants_logged(classes);
         let (payload_filter, tags_streams) = (asked.payload_filter.clone(), asked.resume.is_some());
         let kind = Kind { sub, filter: asked.filter.clone(), payload_filter, classes, tags_streams };
-        let open = || resume::open_cursor(&self.spec.streams, asked, &kind, &self.durable);
+        let open = || resume::open_cursor(&self.spec.streams, asked, &kind, &self.names);
         let has_cursor = !is_live || (follows && filter.is_some());
         let (mut cursor, starts) = has_cursor.then(open).transpose()?.unzip();
         if let Some(stream) = resume::only_stream(asked)
-            && self.durable.report_if_moved(asked, stream, &self.spec.streams)
+            && self.names.report_if_moved(asked, stream, &self.spec.streams)
         {
             self.counters.add(Counter::SUBSCRIPTIONS_MISSING_MOVED_TOPICS, 1);
         }
@@ -204,7 +178,7 @@ impl DeliveryAgent {
         }
         self.cursors.extend(cursor.map(|cursor| ((connection, sub), cursor)));
         self.opened(connection, asked, fan_out, feed);
-        let only = resume::only_stream(asked).map(|name| self.durable.describe(&self.spec.streams, name, asked));
+        let only = resume::only_stream(asked).map(|name| self.names.describe(&self.spec.streams, name, asked));
         let replicated = resume::is_replicated(&self.spec.streams, asked);
         let streams = starts.unwrap_or_default();
         self.accept(connection, &Acceptance { sub, replicated, streams, ..only.unwrap_or_default() });
@@ -212,7 +186,7 @@ impl DeliveryAgent {
     }
 
     /// Returns the streams in which new events for a subscription can appear. A bridge follows none.
-    fn followed_streams(&self, asked: &Subscribe) -> impl Iterator<Item = &Arc<View>> {
+    pub(super) fn followed_streams(&self, asked: &Subscribe) -> impl Iterator<Item = &Arc<View>> {
         let mut names = self.spec.streams.of_filter(&asked.filter);
         names.retain(|name| !asked.is_batching && asked.stream.as_deref().is_none_or(|only| only == *name));
         names.into_iter().filter_map(|name| self.spec.streams.named(name))
@@ -230,50 +204,44 @@ impl DeliveryAgent {
         self.counters.add(Counter::SUBSCRIPTIONS_OPENED, 1);
     }
 
-    /// Joins a durable subscription or consumer group. These have their own reader instead of following the log's tail.
-    fn subscribe_durable(
+    /// Advances the join of a durable subscription or consumer group.
+    pub(super) fn join(
         &mut self,
         connection: ConnectionKey,
         asked: &Subscribe,
         filter: Option<&MeteredFilter>,
-    ) -> Result<(), Refusal> {
+        step: &mut JoinStep,
+    ) -> Result<(), Halt> {
         let Some(options) = &asked.kept else { return Ok(()) };
         let classes = asked.classes.unwrap_or(self.spec.logged);
-        let key = (connection, asked.sub);
         let identity = self.clients.get(&connection).and_then(|client| client.limited_user().cloned());
-        let user = identity.as_deref();
-        let joining = Joining { asked, filter, options, classes, streams: &self.spec.streams, user };
-        let mut joined = self.durable.join(key, &joining, self.now, &mut self.counters);
-        if joined.as_ref().is_err_and(|refusal| refusal.code == IN_USE) {
-            let holder = self.durable.holder(&joining).filter(|(holder, _)| *holder != connection);
-            if self.evict_holder(holder, &options.name, asked.take_over) {
-                let joining = Joining { asked, filter, options, classes, streams: &self.spec.streams, user };
-                joined = self.durable.join(key, &joining, self.now, &mut self.counters);
+        let joining =
+            Joining { filter, user: identity.as_deref(), ..Joining::new(asked, options, classes, &self.spec.streams) };
+        let joined = match self.names.join((connection, asked.sub), joining, step, self.now, &mut self.counters) {
+            Ok(joined) => joined,
+            Err(Halt::Waiting) => return Err(Halt::Waiting),
+            Err(Halt::Refused(refusal)) => {
+                let holder =
+                    self.names.holder(&joining).filter(|(holder, _)| refusal.code == IN_USE && *holder != connection);
+                return match self.evict_holder(holder, &options.name, asked.take_over) {
+                    true => self.join(connection, asked, filter, step),
+                    false => Err(self.redact(connection, refusal).into()),
+                };
             }
-        }
-        let joined = joined.map_err(|refusal| self.redact(connection, refusal))?;
+        };
         self.opened(connection, asked, NO_FAN_OUT, LogFeed::Durable);
-        self.send_runs();
-        self.accept(connection, &joined);
+        if let Some((client, ids)) = self.clients.get_mut(&connection).zip(joined.runs) {
+            let before_bytes = client.waiting_control_bytes();
+            client.push_control(|out| frames::runs(out, asked.sub, &ids));
+            client.runs_bytes = client.runs_bytes.max(client.waiting_control_bytes().saturating_sub(before_bytes));
+        }
+        self.accept(connection, &joined.acceptance);
         Ok(())
     }
 
     fn accept(&mut self, connection: ConnectionKey, response: &impl serde::Serialize) {
         if let Some(client) = self.clients.get_mut(&connection) {
             client.push_control(|out| frames::ok(out, response));
-        }
-    }
-
-    /// Sends `$esc/runs` to the members whose log ids are new or have changed.
-    pub(super) fn send_runs(&mut self) {
-        for key @ (connection, sub) in self.durable.take_outdated_members() {
-            let Some((client, ids)) = self.clients.get_mut(&connection).zip(self.durable.log_ids(key)) else {
-                continue;
-            };
-            let before_bytes = client.waiting_control_bytes();
-            client.push_control(|out| frames::runs(out, sub, &ids));
-            client.runs_bytes = client.runs_bytes.max(client.waiting_control_bytes().saturating_sub(before_bytes));
-            self.list(connection);
         }
     }
 
@@ -312,19 +280,11 @@ impl DeliveryAgent {
         true
     }
 
-    /// Serves the replicated stream's durable subscriptions while this node is the leader. When it loses leadership,
-    /// disconnects their clients so that they move to the new leader. Also disconnects displaced gateways.
-    pub(super) fn follow_cluster(&mut self) {
-        const DEPOSED: &str = "this node is no longer the leader of the cluster; reconnect to the new leader, which serves this subscription";
-        const MOVED: &str = "the topics of this subscription are now replicated; reconnect to continue";
-        const DISPLACED: &str = "this group now belongs to a bridge in the engine's file";
-        let deposed =
-            self.durable.follow_cluster(&self.spec.streams, self.now).into_iter().map(|key| (key, NOT_LEADER, DEPOSED));
-        let moved = self.durable.hand_off(&self.spec.streams, self.now).into_iter().map(|key| (key, NOT_LEADER, MOVED));
-        let displaced = self.durable.take_displaced(self.now).into_iter().map(|key| (key, IN_USE, DISPLACED));
-        for ((connection, sub), code, message) in deposed.chain(moved).chain(displaced) {
+    /// Disconnects the members that their names have sent away.
+    pub(super) fn disconnect_evicted(&mut self) {
+        for ((connection, sub), reason) in std::mem::take(&mut self.names.table.evicted) {
             if let Some(client) = self.clients.get_mut(&connection) {
-                client.push_control(|out| frames::error(out, Some(sub), &Refusal::new(code, message), 0, true));
+                client.push_control(|out| frames::error(out, Some(sub), &reason, 0, true));
                 let _ = client.flush();
                 client.disconnect();
             }
@@ -335,36 +295,12 @@ impl DeliveryAgent {
 
     /// Returns the result of a `done`, `reject`, `retry` or `working` request. These are valid only for durable
     /// subscriptions and consumer groups.
-    fn consumer_result(&self, connection: ConnectionKey, sub: u32, is_durable: bool) -> Result<(), Refusal> {
+    pub(super) fn member_result(&self, connection: ConnectionKey, sub: u32, is_durable: bool) -> Result<(), Refusal> {
         let is_known = || self.clients.get(&connection).is_some_and(|client| client.subs.contains_key(&sub));
         match is_durable {
             true => Ok(()),
             false if is_known() => Err(no_position(sub)),
             false => Err(no_such_sub(sub)),
-        }
-    }
-
-    pub(super) fn run_command(&mut self, command: NameCommand) {
-        // Refresh the cluster state first, because the operator may have seen a leader change that this agent has not.
-        self.durable.force_leader_check();
-        self.follow_cluster();
-        // Ignore send errors, because the operator may have stopped waiting for the reply.
-        match command {
-            NameCommand::List(answer) => _ = answer.send(self.durable.list(&self.spec.streams)),
-            NameCommand::SaveReplicated(answer) => {
-                _ = answer.send(self.durable.save_shared().map_err(|it| it.to_string()))
-            }
-            NameCommand::Reserve { groups, holder } => self.durable.reserve(groups, holder, self.now),
-            NameCommand::RecordEdits { edits, at_startup, answer } => {
-                let ends = self.spec.streams.ends(at_startup);
-                _ = answer.send(self.durable.record_edits(edits, &ends, at_startup).map(|()| ends));
-            }
-            NameCommand::UndoEdits => self.durable.undo_edits(),
-            NameCommand::EndOverlaps => self.durable.end_overlaps(&self.spec.streams.ends(false)),
-            NameCommand::Delete { kind, name, answer } => _ = answer.send(self.durable.delete(kind, &name, self.now)),
-            NameCommand::Move { kind, name, to, answer } => {
-                _ = answer.send(self.durable.seek(kind, &name, to, &self.spec.streams, self.now))
-            }
         }
     }
 
@@ -394,11 +330,7 @@ impl DeliveryAgent {
             return false;
         };
         self.cursors.remove(&(connection, sub));
-        if self.is_shutting_down {
-            self.durable.dismiss((connection, sub), self.now);
-        } else {
-            self.durable.leave((connection, sub), self.now);
-        }
+        self.names.table.leave((connection, sub), !self.is_shutting_down);
         if let Some(fan_out) = self.fan_outs.get_mut(gone.fan_out) {
             let (filter, classes) = (fan_out.kind.filter.clone(), fan_out.kind.classes);
             self.spec.interest.remove(&filter, self.live_classes(classes));

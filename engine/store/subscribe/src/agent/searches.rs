@@ -42,7 +42,7 @@ impl ClientSearches {
 impl DeliveryAgent {
     /// Enables searches. `waker` wakes this agent's runner.
     pub fn with_searches(mut self, searches: Arc<Searches>, waker: Waker) -> Self {
-        searches.set_stored_until(self.durable.stored_until(&self.spec.streams));
+        searches.set_stored_until(self.names.layouts.stored_until(&self.spec.streams));
         self.searches.service = Some((searches, waker));
         self
     }

@@ -28,12 +28,9 @@ const CYCLE_READS: usize = 4;
 impl DeliveryAgent {
     /// Delivers records to the durable subscriptions and groups that have capacity. Returns the number of records read.
     pub(super) fn step_durable(&mut self) -> usize {
-        self.follow_cluster();
-        self.send_runs();
-        self.durable.save_keys();
         let mut count = 0;
         if self.now >= self.disk_retry_at {
-            let (room, mut touched) = (self.spec.limits.read_bytes_of(self.durable.member_count()), Vec::new());
+            let (room, mut touched) = (self.spec.limits.read_bytes_of(self.names.table.member_count()), Vec::new());
             let mut context = DeliveryContext {
                 streams: &self.spec.streams,
                 clients: &mut self.clients,
@@ -43,14 +40,15 @@ impl DeliveryAgent {
                 now: self.now,
                 touched: &mut touched,
             };
-            let (read, failed) = self.durable.step(&mut context);
+            let (read, failed) = self.names.step(&mut context);
             count = read;
             touched.into_iter().for_each(|connection| self.list(connection));
             if let Some(error) = failed {
                 self.disk_failed(&error);
             }
         }
-        self.durable.save_if_due(self.now);
+        self.names.maintain(&self.spec.streams, self.now);
+        self.disconnect_evicted();
         count
     }
 

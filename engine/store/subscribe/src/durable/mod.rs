@@ -1,155 +1,136 @@
-//! Durable subscriptions and consumer groups, whose positions the engine stores by name. This module calls both
-//! *consumers*.
+//! Serves durable subscriptions and consumer groups, which are both called *names*.
+//!
+//! A name is one record with its members and one cursor for each stream that it reads. A cursor's position is stored on
+//! this node, or leased from the cluster's leader. [`eventstream_names`] has the logic of both.
 //!
 //! ```text
-//!   joining        adds members to a consumer, and selects its stream
-//!   holders        keeps other gateways from the bridges in the engine's file
-//!   listing        describes the consumers to operators
-//!   consumer       creates, restores and saves one consumer
-//!   keys           provides the log ids by which members key their events
-//!   owners         keeps each consumer for the user who created it, and enforces quotas
-//!   pending        tracks unacknowledged records and assigns them to members; uses no clock or disk
-//!   responses      applies the members' acks, rejections and retries
-//!   schedule       tracks which consumers have work to do
-//!   cycle          serves those consumers once per duty cycle
-//!   delivery       reads the log and delivers records to members
-//!   selecting      applies a bridge's earlier filters to the records from before its edits
-//!   shared_reader  reads the log once for all consumers at the same offset
-//!   following      extends consumers to the streams that their topics have moved to
-//!   seeking        moves a consumer to another position, for an operator
-//!   returning      replays dead letters to their groups
-//!   to_leader      forwards such replays if another node serves the group
-//!   calls          carries requests to the cluster's leader, and dispatches them there
-//!   store          stores positions on disk
-//!   saves          notifies bridges of their saved position
-//!   shared         stores positions in the cluster's log
-//!   packed         makes large positions small enough for that
+//!   the record   name, cursor, member
+//!                table          all names of this node
+//!                layouts        the streams' earlier topics; extends names to the streams that topics move to
+//!                edits          the offsets at which bridges' selections have changed
+//!   requests     joining        admits a member, in steps
+//!                owners         keeps each name for its user
+//!                holders        keeps other gateways from the bridges in the engine's file
+//!                responses      acks, rejections and retries
+//!                commands       operators' commands, with `listing`
+//!                returning      replays dead letters
+//!   delivery     cycle          serves the names that `schedule` has woken
+//!                delivery       reads one cursor's records, with `selecting`, and encodes them for the members
+//!                shared_reader  reads the log once for all cursors at the same offset
+//!   saving       saver          passes changed records to the thread that writes the `store`
+//!                leader         calls the leader, and keeps the registry while this node leads
+//!                leasing        claims and renews the leases
 //! ```
 //!
-//! - **Thread**: the delivery agent's runner, which may block on the disk.
+//! - **Thread**: the delivery agent's runner. It never waits for a write or for another node: it starts the work, and
+//!   polls its [`Outstanding`] result.
 //! - **Input**: members joining and leaving, their acks, and the log's records.
 //! - **Output**: frames for the members.
 //! - **Overload**: a member has a bounded number of records in flight, and receives none while its socket is full. The
 //!   rest wait in the log.
-//! - **Invariant**: every record that matches a consumer is acknowledged, in flight, due for delivery, or reported in a
-//!   gap notice. This also holds after a crash.
+//! - **Invariant**: every record that matches a name is acknowledged, in flight, due for delivery, or reported in a gap
+//!   notice. This also holds after a crash.
 
-mod calls;
-mod consumer;
+mod commands;
+mod cursor;
 mod cycle;
 mod delivery;
-mod following;
+mod edits;
 mod holders;
 mod joining;
-mod keys;
+mod layouts;
+mod leader;
+mod leasing;
 mod listing;
+mod member;
+mod name;
+mod outstanding;
 mod owners;
-mod packed;
-mod pending;
 mod responses;
 mod returning;
-mod saves;
+mod saver;
 mod schedule;
-mod seeking;
 mod selecting;
-mod shared;
 mod shared_reader;
 mod store;
-mod to_leader;
+mod table;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use consumer::{Consumer, restored, saved};
-pub(super) use delivery::DeliveryContext;
-use eventstream_core::runtime::clock::Nanos;
-use eventstream_metrics::BridgeReport;
+use eventstream_core::runtime::clock::{Clock, Nanos};
+use eventstream_core::runtime::waker::Waker;
+pub use eventstream_names::BridgeSelection;
+pub use eventstream_names::pending::Key;
 use eventstream_storage::log::{Position, Truncated};
-use eventstream_storage::{ConsumerLetters, Receipt, StorageError, TopicFilter};
-use following::Following;
-pub use following::{BridgeEdit, BridgeSelection, Offsets, SavedLayouts};
-pub(super) use following::{NO_TOPICS, STANDBY};
-use holders::Holders;
-pub(super) use joining::{IN_USE, Joining};
-use keys::EventKeys;
-pub use listing::Listed;
-pub(super) use owners::name_refusal;
-pub use pending::Key;
-use returning::Locator;
-use saves::SaveNotices;
-use schedule::Schedule;
-pub use seeking::Destination;
-use shared::Cluster;
-pub(crate) use shared::NOT_LEADER;
-pub use shared::{LeaderCall, Positions, Saving, SharedPositions};
-use shared_reader::SharedReaders;
-pub(crate) use store::is_zero;
-pub use store::{NameKind, Saved, Store};
-use to_leader::ToLeader;
+use eventstream_storage::runs::Runs;
+use eventstream_storage::{ConsumerLetters, StorageError};
 
+use self::commands::Task;
+pub(super) use self::delivery::DeliveryContext;
+pub use self::edits::BridgeEdit;
+use self::edits::Edits;
+use self::holders::Holders;
+pub(super) use self::joining::{Halt, JoinStep, Joining};
+use self::layouts::Layouts;
+pub use self::layouts::SavedLayouts;
+pub use self::leader::ClusterLink;
+use self::leasing::Cluster;
+pub use self::listing::Listed;
+pub use self::outstanding::Done;
+use self::outstanding::Outstanding;
+pub(super) use self::owners::name_refusal;
+use self::returning::Replays;
+use self::saver::Saver;
+pub use self::store::Store;
+use self::table::Table;
 use super::frames::Refusal;
 use super::reading::Streams;
 
 const LOG_TARGET: &str = "eventstream::subscribe::durable";
 
-/// Delay before changed positions are saved. Records acknowledged within this time are redelivered after a crash.
-const SAVE_AFTER_NS: Nanos = 500_000_000;
-/// Delay before retrying a failed save.
-const SAVE_RETRY_NS: Nanos = 1_000_000_000;
+/// The error code for a member that must connect to another node.
+pub(crate) const NOT_LEADER: &str = "not_leader";
+/// The error code for a durable subscription that another connection holds.
+pub(crate) const IN_USE: &str = "durable_in_use";
+/// The error code for a bridge that must wait, because another gateway delivers its events or an edit is taking effect.
+pub(crate) const STANDBY: &str = "standby";
+/// The error code for a bridge that has nothing to read in the requested log.
+pub(crate) const NO_TOPICS: &str = "no_topics";
 
-/// The parameters for creating [`DurableConsumers`].
-#[derive(Default)]
+/// An offset in each stream. A stream that was added later has none.
+pub type Offsets = BTreeMap<String, u64>;
+
+/// The parameters for creating [`Names`].
 pub struct DurableSpec {
-    /// The on-disk position store. `None` if there is no data directory, in which case no consumers can be created.
+    /// The saved names. `None` if there is no data directory, in which case no name can be created.
     pub store: Option<Store>,
-    pub saved: Vec<Saved>,
     /// The channel to the dead letter queue, for records that a group fails to process.
     pub letters: Option<ConsumerLetters>,
     pub names_max: usize,
-    /// The cluster's position store, if any topics are replicated.
-    pub cluster: Option<Box<dyn SharedPositions>>,
+    /// The link to the cluster, if any topics are replicated.
+    pub cluster: Option<Box<dyn ClusterLink>>,
+    /// Wakes the delivery agent.
+    pub waker: Waker,
+    /// Returns whether the engine that this one has taken over from can no longer resume.
+    pub is_confirmed: Box<dyn Fn() -> bool + Send>,
 }
 
 /// All durable subscriptions and consumer groups.
-#[derive(Default)]
-pub(crate) struct DurableConsumers {
-    store: Option<Store>,
-    letters: Option<ConsumerLetters>,
-    cluster: Option<Cluster>,
-    names_max: usize,
-    consumers: HashMap<u32, Consumer>,
-    ids: HashMap<Name, u32>,
-    members: HashMap<Key, u32>,
-    /// The last report of each member that is a bridge, by consumer.
-    bridges: BTreeMap<(u32, Key), BridgeReport>,
+pub(crate) struct Names {
+    pub table: Table,
+    pub layouts: Layouts,
+    edits: Edits,
     holders: Holders,
-    keys: EventKeys,
-    schedule: Schedule,
-    shared_readers: SharedReaders,
-    next_id: u32,
-    save_due: Option<Nanos>,
-    /// Whether the positions file may still contain a consumer that was deleted or could not be created.
-    is_stale: bool,
-    have_owners_changed: bool,
-    /// The dead letters whose records have been queued for redelivery. Their replays are confirmed after the next save.
-    returned: Vec<Receipt>,
-    locator: Locator,
-    /// The consumers whose members are due a notice that an operator has moved them.
-    unannounced_moves: BTreeSet<u32>,
-    save_notices: SaveNotices,
-    to_leader: ToLeader,
-    following: Following,
-    /// Whether a failed save has been logged and saving has not succeeded since.
-    is_failing: bool,
+    saver: Saver,
+    cluster: Option<Cluster>,
+    replays: Replays,
+    tasks: Vec<Task>,
+    /// The log ids by which bridges key their events.
+    runs: Option<Arc<Runs>>,
+    names_max: usize,
     has_more: bool,
-}
-
-/// The key of a consumer, which consists of its kind, whether it is replicated, and its name. A local and a replicated
-/// consumer can have the same name if the local one was created before replication was enabled for its topics.
-type Name = (NameKind, bool, Arc<str>);
-
-fn name_of(consumer: &Consumer) -> Name {
-    (consumer.kind, consumer.is_shared, consumer.name.clone())
 }
 
 pub(super) fn truncated(Truncated { first_valid }: Truncated) -> Refusal {
@@ -160,10 +141,6 @@ pub(super) fn truncated(Truncated { first_valid }: Truncated) -> Refusal {
     Refusal { code: "truncated", message, first_valid: Some(first_valid) }
 }
 
-fn no_such_name(name: &str) -> String {
-    format!("there is no durable subscription or group named {name}")
-}
-
 pub(super) fn no_such_stream(name: &str) -> Refusal {
     Refusal::new("no_such_stream", format!("the event log has no stream `{name}`"))
 }
@@ -172,200 +149,90 @@ pub(super) fn unreadable(error: StorageError) -> Refusal {
     Refusal::new("log_unreadable", error.to_string())
 }
 
-impl DurableConsumers {
-    /// Restores the consumers saved by an earlier run. If log recovery removed the records at a consumer's position,
-    /// the consumer resumes at the first valid position.
-    pub fn new(spec: DurableSpec, streams: &Streams, now: Nanos) -> Self {
-        let DurableSpec { store, saved, letters, names_max, cluster } = spec;
-        let mut this = Self { store, letters, cluster: cluster.map(Cluster::new), names_max, ..Self::default() };
-        for saved in saved {
-            match restored(saved, streams) {
-                Ok(consumer) => _ = this.insert(consumer, now),
-                Err(name) => {
-                    tracing::error!(target: LOG_TARGET, %name, "a saved subscription has no valid filter; discarding its position, so \
-                        the subscription will start over")
-                }
-            }
+impl Names {
+    /// Restores the names of an earlier run, and extends them to the streams that now store their topics. This runs
+    /// before the engine logs an event, and waits for the disk if topics have moved.
+    pub fn new(spec: DurableSpec, streams: &Streams) -> Self {
+        let DurableSpec { store, letters, names_max, cluster, waker, is_confirmed } = spec;
+        let contents = store.as_ref().map(Store::contents).cloned().unwrap_or_default();
+        let mut table = Table::default();
+        contents.names.into_values().for_each(|saved| _ = table.insert(name::Name::restored(saved, streams)));
+        let are_moves_unsaved = store.as_ref().is_some_and(Store::are_moves_unsaved);
+        let edits = Edits::restored(contents.timelines, &table, streams);
+        let (layouts, has_moved) =
+            Layouts::at_startup(contents.layouts, are_moves_unsaved, &mut table, &edits, streams);
+        let runs = store.as_ref().and_then(Store::runs);
+        let mut this = Self {
+            edits,
+            saver: Saver::new(store, waker.clone(), is_confirmed),
+            cluster: cluster.map(|link| Cluster::new(link, waker)),
+            replays: Replays::new(letters),
+            holders: Holders::default(),
+            tasks: Vec::new(),
+            has_more: false,
+            table,
+            layouts,
+            runs,
+            names_max,
+        };
+        if has_moved {
+            let batch = this.take_batch(streams);
+            this.saver.save_moves(batch);
+        } else if this.edits.is_dirty || !this.table.names.is_empty() || (this.layouts.is_dirty && streams.len() > 1) {
+            this.saver.request();
         }
-        this.load_owners();
-        this.keys.runs = this.store.as_ref().and_then(Store::runs);
-        this.follow_moves(streams);
         this
     }
 
-    fn id_of(&self, kind: NameKind, is_shared: bool, name: &str) -> Option<u32> {
-        self.ids.get(&(kind, is_shared, name.into())).copied()
+    /// Returns whether this node is the cluster's leader and has applied everything that earlier leaders committed.
+    pub fn is_leader(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.leader.leads())
     }
 
-    fn insert(&mut self, consumer: Consumer, now: Nanos) -> u32 {
-        let id = self.next_id;
-        self.next_id += 1;
-        self.ids.insert(name_of(&consumer), id);
-        self.consumers.insert(id, consumer);
-        self.save_due.get_or_insert(now + SAVE_AFTER_NS);
-        id
+    fn registry(&self) -> Option<&leader::Registry> {
+        self.cluster.as_ref()?.leader.registry()
     }
 
-    fn remove(&mut self, id: u32) {
-        if let Some(consumer) = self.consumers.remove(&id) {
-            self.ids.remove(&name_of(&consumer));
+    /// Checks the leadership now, because a client may have seen a change that this agent has not. Returns `false` while
+    /// this node is loading the registry.
+    fn refresh_leadership(&mut self, streams: &Streams, now: Nanos) -> bool {
+        self.cluster.as_mut().is_none_or(|cluster| cluster.leader.refresh(streams, now))
+    }
+
+    /// Takes the results of the disk and of other nodes, and starts the saves and the calls that are due.
+    pub fn maintain(&mut self, streams: &Streams, now: Nanos) {
+        if let Some(cluster) = &mut self.cluster {
+            self.has_more |= cluster.maintain(&mut self.table, streams, now);
         }
+        self.holders.evict_drained(&mut self.table, now);
+        self.poll_saver(now);
+        self.advance_tasks(streams, now);
+        let leader = self.cluster.as_mut().map(|cluster| &mut cluster.leader);
+        self.has_more |= self.replays.step(&mut self.table, &mut self.saver, leader, streams, now);
+        self.start_save(streams, now);
+        self.has_more |= self.table.schedule.take_woken();
     }
 
-    /// Creates a consumer and saves it immediately. Otherwise, a crash could cause it to be recreated at a later
-    /// position and miss records.
-    fn create(&mut self, consumer: Consumer, now: Nanos) -> Result<u32, Refusal> {
-        let id = self.insert(consumer, now);
-        self.save_new(id)
-    }
-
-    /// Saves a consumer that has just been inserted, or else removes it.
-    fn save_new(&mut self, id: u32) -> Result<u32, Refusal> {
-        let consumer = &self.consumers[&id];
-        let (is_shared, new) = (consumer.is_shared, saved(consumer));
-        let has_owner = consumer.has_owner_entry();
-        self.have_owners_changed |= !is_shared && has_owner;
-        let store = self.store.as_mut().filter(|_| !is_shared);
-        let filter = store.map_or(Ok(()), |store| store.set_filter(new.kind, &new.name, new.payload_filter.as_deref()));
-        // The saved streams determine which topics the consumer follows later. A crash must not leave it without its owner.
-        let attributes =
-            filter.and_then(|()| if is_shared { Ok(()) } else { self.save_moves().and_then(|()| self.save_owners()) });
-        let kept = attributes.and_then(|()| match &self.store {
-            Some(store) if !is_shared && !self.is_stale => store.add(&new),
-            _ => self.save_of(is_shared),
-        });
-        if let Err(error) = kept {
-            self.remove(id);
-            self.remove_follower(id);
-            self.is_stale |= !is_shared;
-            self.have_owners_changed |= !is_shared && has_owner;
-            // Unless it has reached its consumer limit, the cluster fails only during a leader change. Clients retry on
-            // `not_leader`.
-            let is_transient = is_shared && error.error.kind() != std::io::ErrorKind::QuotaExceeded;
-            let code = if is_transient { NOT_LEADER } else { "not_kept" };
-            return Err(Refusal::new(code, format!("cannot save the subscription's position: {error}")));
-        }
-        Ok(id)
-    }
-
-    /// Removes a member. Its unacknowledged records are redelivered, and the oldest uses up an attempt.
-    pub fn leave(&mut self, key: Key, now: Nanos) {
-        let Some(&id) = self.members.get(&key) else { return };
-        let parts = self.parts(id);
-        let oldest =
-            parts.iter().filter_map(|part| Some((self.consumers.get(part)?.pending.oldest_turn(key)?, part))).min();
-        if let Some(part) = oldest.and_then(|(_, part)| self.consumers.get_mut(part)) {
-            part.pending.blame(key);
-        }
-        self.dismiss(key, now);
-    }
-
-    /// Removes a member that the engine disconnects for reasons of its own, which uses up no attempt.
-    pub fn dismiss(&mut self, key: Key, now: Nanos) {
-        let Some(id) = self.members.remove(&key) else { return };
-        self.parts(id).into_iter().for_each(|part| self.leave_part(part, key, now));
-        self.keys.members.remove(&key);
-        self.holders.leave(key);
-        self.save_notices.leave(key);
-        self.bridges.remove(&(id, key));
-    }
-
-    /// Keeps a bridge's state. Returns `false` if the subscription is not a member of any consumer.
-    pub fn note_bridge(&mut self, key: Key, report: BridgeReport) -> bool {
-        self.members.get(&key).map(|id| self.bridges.insert((*id, key), report)).is_some()
-    }
-
-    fn leave_part(&mut self, id: u32, key: Key, now: Nanos) {
-        let Some(consumer) = self.consumers.get_mut(&id).filter(|one| !one.pending.members().is_empty()) else {
-            return;
-        };
-        self.shared_readers.detach(id, consumer);
-        self.schedule.wake(id, consumer);
-        consumer.pending.remove_member(key);
-        consumer.is_dirty = true;
-        if consumer.pending.members().is_empty() {
-            (consumer.reader, consumer.again, consumer.compiled_filter) = (None, None, None);
-            consumer.paused_at = None;
-            self.shared_readers.matcher.remove(&consumer.filter, id);
-        }
-        self.save_due.get_or_insert(now + SAVE_AFTER_NS);
-        self.has_more = true;
-    }
-
-    fn consumer_of(&self, key: Key) -> Option<&Consumer> {
-        self.consumers.get(self.members.get(&key)?)
-    }
-
-    /// Returns the filter and the name of a member's consumer.
-    pub fn filter_and_name(&self, key: Key) -> Option<(&TopicFilter, &str)> {
-        self.consumer_of(key).map(|consumer| (&consumer.filter, &*consumer.name))
-    }
-
-    /// Saves the changed positions if a save is due.
-    pub fn save_if_due(&mut self, now: Nanos) {
-        if self.save_due.is_none_or(|due| now < due) {
-            return;
-        }
-        self.shared_readers.note_positions(&mut self.consumers);
-        let was_saving = self.cluster.as_ref().is_some_and(Cluster::is_saving);
-        // Save synchronously if there are replayed dead letters, because they leave their queue only once the position
-        // is durable.
-        let shared = if self.returned.is_empty() { self.begin_save_shared() } else { self.save_shared() };
-        if !self.returned.is_empty() && self.report_leases(false, now).is_err() {
-            self.keep_returned();
-        }
-        match self.save_moves().and(self.save_own()).and(shared) {
-            Ok(()) => {
-                let is_saving = self.cluster.as_ref().is_some_and(Cluster::is_saving);
-                self.save_due = is_saving.then_some(now + SAVE_AFTER_NS);
-                self.confirm_returned();
-                self.note_save();
-                if (was_saving || !is_saving) && std::mem::take(&mut self.is_failing) {
-                    tracing::info!(target: LOG_TARGET, "subscription position writes have recovered");
+    /// Saves all positions at shutdown, after the members have left. This waits for the disk, and briefly for the leader.
+    pub fn close(&mut self, streams: &Streams, clock: &Clock) {
+        if let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.has_positions(&self.table)) {
+            let mut flushed = cluster.flush(clock.now());
+            let result = loop {
+                cluster.maintain(&mut self.table, streams, clock.now());
+                match flushed.poll(clock.now()) {
+                    Some(result) => break result,
+                    None => std::thread::sleep(Duration::from_millis(1)),
                 }
-            }
-            Err(error) => {
-                if !std::mem::replace(&mut self.is_failing, true) {
-                    tracing::error!(target: LOG_TARGET, %error, "subscription position writes are failing; retrying. Until writes recover, a crash will cause \
-                     more events to be redelivered");
-                }
-                self.save_due = Some(now + SAVE_RETRY_NS);
+            };
+            if let Err(error) = result {
+                tracing::warn!(
+                    target: LOG_TARGET, %error,
+                    "cannot report subscription positions to the cluster's leader; the most recently acknowledged events \
+                     will be redelivered"
+                );
             }
         }
-    }
-
-    fn save_of(&mut self, is_shared: bool) -> Result<(), StorageError> {
-        if is_shared { self.save_shared() } else { self.save_own() }
-    }
-
-    /// Saves the consumers that are stored on this host.
-    fn save_own(&mut self) -> Result<(), StorageError> {
-        self.save_owners()?;
-        let Some(store) = &self.store else { return Ok(()) };
-        let mut own: Vec<&mut Consumer> =
-            self.consumers.values_mut().filter(|one| !one.is_shared && one.is_first_part()).collect();
-        if !self.is_stale && !own.iter().any(|consumer| consumer.is_dirty) {
-            return Ok(());
-        }
-        own.iter_mut().filter(|consumer| consumer.is_dirty).for_each(|consumer| consumer::encode_line(consumer));
-        store.write(own.len(), own.iter().map(|consumer| &consumer.line[..]))?;
-        own.into_iter().for_each(|consumer| consumer.is_dirty = false);
-        self.is_stale = false;
-        Ok(())
-    }
-
-    /// Saves any changed positions at shutdown.
-    pub fn close(&mut self, now: Nanos) {
-        if let Err(error) = self.report_leases(true, now) {
-            tracing::warn!(target: LOG_TARGET, %error, "cannot report subscription positions to the cluster's leader; the most recently acknowledged events will be redelivered");
-        }
-        self.note_stream_ends();
-        self.shared_readers.note_positions(&mut self.consumers);
-        if self.save_due.is_some()
-            && let Err(error) = self.save_moves().and(self.save_own()).and(self.save_shared())
-        {
-            tracing::error!(target: LOG_TARGET, %error, "cannot write subscription positions; the most recently acknowledged events will be redelivered");
-        }
+        self.save_at_close(streams);
     }
 
     /// Returns whether there is pending work that will not trigger a wakeup.
@@ -374,73 +241,10 @@ impl DurableConsumers {
     }
 
     /// Returns the time of the next timer.
-    pub fn due(&self) -> Option<Nanos> {
-        [self.schedule.due(), self.save_due, self.cluster.as_ref().map(Cluster::due)].into_iter().flatten().min()
-    }
-
-    /// Returns the consumer that an operator means. `homes` lists the values of `is_shared` to try.
-    fn find(&self, kind: Option<NameKind>, name: &str, homes: &[bool]) -> Result<Option<u32>, String> {
-        let of_kind = |one| {
-            let id = homes.iter().find_map(|is_shared| self.id_of(one, *is_shared, name));
-            id.filter(|_| kind.is_none_or(|kind| kind == one))
-        };
-        match [NameKind::Durable, NameKind::Group].map(of_kind) {
-            [Some(_), Some(_)] => {
-                Err(format!("both a durable subscription and a group are named {name}; choose one with --kind"))
-            }
-            [durable, group] => Ok(durable.or(group)),
-        }
-    }
-
-    /// Deletes a consumer that has no members. `kind` is required if a durable subscription and a group have the same
-    /// name.
-    pub fn delete(&mut self, kind: Option<NameKind>, name: &str, now: Nanos) -> Result<NameKind, String> {
-        let Some(id) = self.find(kind, name, &[false, true])? else {
-            return Err(match self.cluster.as_ref().is_none_or(Cluster::serves) {
-                true => no_such_name(name),
-                false => format!(
-                    "this node has no durable subscription or group named {name}, and is not the cluster's \
-                     leader: subscriptions to replicated topics must be deleted on the leader"
-                ),
-            });
-        };
-        let kind = self.consumers[&id].kind;
-        let twin = self.twins().find(|(local, _)| *local == id).map(|(_, shared)| shared);
-        let ids = [Some(id), twin].into_iter().flatten();
-        let members: usize = ids.clone().map(|id| self.consumers[&id].pending.members().len()).sum();
-        if members > 0 {
-            return Err(format!("{name} is in use by {members} connections; disconnect them first"));
-        }
-        self.delete_lease(id, now)?;
-        ids.rev().try_for_each(|id| self.delete_by_id(id)).map(|()| kind)
-    }
-
-    fn delete_by_id(&mut self, id: u32) -> Result<(), String> {
-        let Some(consumer) = self.consumers.remove(&id) else { return Ok(()) };
-        let (kind, name) = (consumer.kind, &*consumer.name.clone());
-        self.have_owners_changed |= !consumer.is_shared && consumer.has_owner_entry();
-        match self.cluster.as_mut().filter(|_| consumer.is_shared) {
-            Some(cluster) => cluster.delete(kind, name),
-            None => self.is_stale = true,
-        }
-        if let Err(error) = self.save_of(consumer.is_shared) {
-            if let Some(cluster) = self.cluster.as_mut().filter(|_| consumer.is_shared) {
-                cluster.keep(kind, name);
-            }
-            // The failed write may still have removed the consumer from the disk, so save it again immediately.
-            self.have_owners_changed |= !consumer.is_shared && consumer.has_owner_entry();
-            self.consumers.insert(id, Consumer { is_dirty: true, ..consumer });
-            self.save_due = Some(0);
-            return Err(format!("cannot write subscription positions: {error}"));
-        }
-        if let Some(store) = self.store.as_mut().filter(|_| !consumer.is_shared) {
-            // A leftover filter is harmless, because creating a consumer with the same name replaces it.
-            let _ = store.set_filter(kind, name, None);
-        }
-        self.ids.remove(&name_of(&consumer));
-        self.remove_follower(id);
-        self.remove_boundaries(name);
-        Ok(())
+    pub fn due(&self, now: Nanos) -> Option<Nanos> {
+        let tasks = self.tasks.iter().filter_map(|task| task.due(now));
+        let others = [self.table.schedule.due(), self.saver.due(), self.cluster.as_ref().map(Cluster::due)];
+        others.into_iter().flatten().chain(tasks).min()
     }
 }
 

@@ -1,18 +1,28 @@
-//! Replays dead letters to their consumer groups. The original record is marked as unacknowledged again (*reopened*),
-//! which causes it to be redelivered.
+//! Replays dead letters to their names. The original record is marked as unacknowledged again (*reopened*), which causes
+//! it to be redelivered. The leader does that for a record in a replicated stream, whichever node has the lease.
 //!
 //! A dead letter has its record's offset. One from 0.5.0 or earlier does not, so its record is located by searching the
-//! group's stream for the same timestamp and frame.
+//! name's streams for the same timestamp and frame.
+//!
+//! - **Invariant**: a dead letter leaves its queue only after the disk, or a majority of the nodes, has its record as
+//!   unacknowledged.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use eventstream_core::runtime::clock::Nanos;
+use eventstream_names::NameKind;
+use eventstream_names::calls::{Call, Letter, Reply};
+use eventstream_names::registry::REPLAYS_MAX;
 use eventstream_storage::format::{RecordView, topic_of};
 use eventstream_storage::log::{Item, Query, Reader, Start, View};
-use eventstream_storage::{ConsumerLetters, Origin, Returned, ReturnedLetter, StorageError, TopicFilter};
+use eventstream_storage::{ConsumerLetters, Origin, Receipt, Returned, ReturnedLetter, StorageError, TopicFilter};
 
+use super::Outstanding;
 use super::delivery::{Fetched, fetch};
-use super::{DurableConsumers, NameKind, SAVE_AFTER_NS};
+use super::leader::Leader;
+use super::saver::{Saver, Ticket};
+use super::table::Table;
 use crate::reading::Streams;
 
 const LOG_TARGET: &str = "eventstream::subscribe::durable::returning";
@@ -20,111 +30,193 @@ const LOG_TARGET: &str = "eventstream::subscribe::durable::returning";
 /// Maximum number of dead letters replayed per cycle, and the number that a search of the log counts as.
 const CYCLE_LETTERS: usize = 256;
 const SEARCH_LETTERS: usize = 32;
+/// How long to keep trying to reach a leader before the dead letters are left in the queue.
+const LEADER_TIMEOUT_NS: Nanos = 10_000_000_000;
+const CALL_TIMEOUT_NS: Nanos = 3_000_000_000;
+const RETRY_NS: Nanos = 100_000_000;
+/// Maximum size of the topics in one call, which keeps it below the limit for messages between nodes.
+const CALL_TOPIC_BYTES: usize = 128 << 10;
 
 /// Finds the records of dead letters. Consecutive ones are usually close to each other.
 #[derive(Default)]
-pub(super) struct Locator {
+struct Locator {
     stream: String,
     reader: Option<Reader>,
     /// The time and the frame of the last search, and the offsets that it has found.
     last_search: (u64, Vec<u8>, Vec<u64>),
 }
 
-impl DurableConsumers {
-    /// Queues the records of replayed dead letters for redelivery. Each replay is confirmed once the group's new
-    /// position has been saved.
-    pub(super) fn take_returned(&mut self, streams: &Streams, now: Nanos) {
-        let mut budget = CYCLE_LETTERS;
-        while budget > 0 {
-            let Some(letter) = self.letters.as_mut().and_then(ConsumerLetters::take_returned) else {
-                // The replay may be waiting for confirmations. Further dead letters share the save after this one.
-                if !std::mem::take(&mut self.locator).stream.is_empty() && !self.returned.is_empty() {
-                    self.save_due = Some(now);
-                }
-                return;
-            };
-            budget = budget.saturating_sub(if matches!(letter.origin, Origin::Offset(_)) { 1 } else { SEARCH_LETTERS });
-            match self.take_letter(&letter, streams, now) {
-                Ok(true) => {}
-                Ok(false) => self.answer(Returned::Refused(letter)),
-                Err(error) => {
-                    tracing::warn!(target: LOG_TARGET, %error, group = %letter.group, "cannot read a dead letter's log record; the dead \
-                        letter is not replayed to its group and stays in the queue");
-                    self.answer(Returned::Kept(letter.receipt));
-                }
-            }
-        }
-        self.has_more = true;
+#[derive(Default)]
+pub(super) struct Replays {
+    pub letters: Option<ConsumerLetters>,
+    locator: Locator,
+    /// The dead letters whose records are reopened, each with the save that must succeed first.
+    saving: VecDeque<(Ticket, Receipt)>,
+    /// The dead letters that wait for the leader, and the call for this many of the oldest.
+    waiting: Vec<(Receipt, Letter)>,
+    call: Option<(Outstanding<Reply>, usize)>,
+    retry_at: Nanos,
+    deadline: Nanos,
+}
+
+impl Replays {
+    pub fn new(letters: Option<ConsumerLetters>) -> Self {
+        Self { letters, ..Self::default() }
     }
 
-    /// Returns `false` if the dead letter should be replayed as a new event instead.
-    fn take_letter(&mut self, letter: &ReturnedLetter, streams: &Streams, now: Nanos) -> Result<bool, StorageError> {
-        if self.reopen(letter, streams, now)? {
-            self.returned.push(letter.receipt);
-            self.save_due.get_or_insert(now + SAVE_AFTER_NS);
-            return Ok(true);
-        }
-        // Never replay a replicated event, because every group would then receive it.
-        let Some(view) = streams.replicated_view(topic_of(&letter.frame)) else { return Ok(false) };
-        let offset = self.locator.locate(letter, (view, true), None, view.end_offset())?.next();
-        self.to_leader.push(letter, offset, now);
-        Ok(true)
-    }
-
-    fn reopen(&mut self, letter: &ReturnedLetter, streams: &Streams, now: Nanos) -> Result<bool, StorageError> {
-        // A former leader keeps its replicated consumers until its next leadership check, but cannot save changes to
-        // them.
-        let homes: &[bool] = if self.is_leader() { &[false, true] } else { &[false] };
-        let ids_of =
-            |kind| Vec::from_iter(homes.iter().filter_map(|is_shared| self.id_of(kind, *is_shared, &letter.group)));
-        let ids = kinds(letter.is_of_group).into_iter().map(ids_of).find(|ids| !ids.is_empty()).unwrap_or_default();
-        let parts =
-            ids.into_iter().flat_map(|first| self.local_parts(first).into_iter().map(move |part| (first, part)));
-        for (first, id) in Vec::from_iter(parts) {
-            let Some(part) = self.consumers.get_mut(&id) else { continue };
-            let filter = (part.selections.boundary == 0).then(|| part.filter.clone());
-            let may_match = filter.as_ref().is_none_or(|filter| filter.matches(topic_of(&letter.frame)));
-            let Some(view) = streams.named(&part.stream).filter(|_| may_match) else { continue };
-            self.shared_readers.detach(id, part);
-            let is_replicated = streams.replicated_name() == Some(&part.stream);
-            let mut offsets =
-                self.locator.locate(letter, (view, is_replicated), filter, part.pending.next())?.peekable();
-            if offsets.peek().is_none() {
-                continue;
-            }
-            // If all are open, as after a crash or a move, the group will receive the record anyway.
-            if let Some(offset) = offsets.find(|offset| !part.pending.is_open(*offset)) {
-                part.pending.reopen(offset);
-                part.is_dirty = true;
-            }
-            self.schedule.wake(id, part);
-            self.return_to_backlog(first, streams, now);
-            return Ok(true);
-        }
-        Ok(false)
-    }
-
-    pub(super) fn answer(&self, returned: Returned) {
+    fn answer(&self, returned: Returned) {
         if let Some(letters) = &self.letters {
             letters.answer(returned);
         }
     }
 
-    /// Confirms the replayed dead letters. Called once the updated positions of their groups have been saved.
-    pub(super) fn confirm_returned(&mut self) {
-        std::mem::take(&mut self.returned).into_iter().for_each(|receipt| self.answer(Returned::Taken(receipt)));
+    /// Removes records from their cursors once they are durable in the dead letter queue.
+    pub fn take_dead_lettered(&mut self, table: &mut Table) {
+        while let Some((ticket, offset)) = self.letters.as_mut().and_then(ConsumerLetters::take_ended) {
+            if let Some(cursor) = table.wake(ticket >> 8).and_then(|name| name.cursors.get_mut(ticket as usize & 0xff))
+            {
+                cursor.is_dirty |= cursor.pending.end_dead_lettered(offset);
+            }
+        }
     }
 
-    /// Cancels the pending replays, so that the dead letters stay in their queue. Called if the leader changes before
-    /// the updated positions are saved.
-    pub(super) fn keep_returned(&mut self) {
-        std::mem::take(&mut self.returned).into_iter().for_each(|receipt| self.answer(Returned::Kept(receipt)));
+    /// Advances the replays. Returns whether more dead letters may be waiting.
+    pub fn step(
+        &mut self,
+        table: &mut Table,
+        saver: &mut Saver,
+        leader: Option<&mut Leader>,
+        streams: &Streams,
+        now: Nanos,
+    ) -> bool {
+        while let Some((_, receipt)) = self.saving.pop_front_if(|(ticket, _)| saver.has_saved(*ticket)) {
+            self.answer(Returned::Taken(receipt));
+        }
+        let mut budget = CYCLE_LETTERS;
+        while budget > 0 {
+            let Some(letter) = self.letters.as_mut().and_then(ConsumerLetters::take_returned) else {
+                self.locator = Locator::default();
+                break;
+            };
+            // The letter may be replayed before its own arrival in the queue has been noticed.
+            self.take_dead_lettered(table);
+            budget = budget.saturating_sub(if matches!(letter.origin, Origin::Offset(_)) { 1 } else { SEARCH_LETTERS });
+            match self.take_letter(&letter, table, saver, streams, now) {
+                Ok(true) => {}
+                Ok(false) => self.answer(Returned::Refused(letter)),
+                Err(error) => {
+                    tracing::warn!(
+                        target: LOG_TARGET, %error, group = %letter.group,
+                        "cannot read a dead letter's log record; the dead letter is not replayed to its group and stays \
+                         in the queue"
+                    );
+                    self.answer(Returned::Kept(letter.receipt));
+                }
+            }
+        }
+        leader.into_iter().for_each(|leader| self.call_leader(leader, streams, now));
+        budget == 0
     }
-}
 
-/// Returns the kinds of consumer that may take a dead letter, the best one first. A bridge can change its kind.
-pub(super) const fn kinds(is_of_group: bool) -> [NameKind; 2] {
-    if is_of_group { [NameKind::Group, NameKind::Durable] } else { [NameKind::Durable, NameKind::Group] }
+    /// Returns `false` if the dead letter should be replayed as a new event instead.
+    fn take_letter(
+        &mut self,
+        letter: &ReturnedLetter,
+        table: &mut Table,
+        saver: &mut Saver,
+        streams: &Streams,
+        now: Nanos,
+    ) -> Result<bool, StorageError> {
+        let kind = if letter.is_of_group { NameKind::Group } else { NameKind::Durable };
+        let topic = topic_of(&letter.frame);
+        // A bridge can change its kind.
+        let id = kind.then_other().into_iter().find_map(|kind| table.find(kind, &letter.group));
+        if let Some(name) = id.and_then(|id| table.change(id)) {
+            for cursor in name.cursors.iter_mut().filter(|cursor| cursor.is_local()) {
+                let filter = (cursor.selections.boundary == 0).then(|| name.record.definition.filter.clone());
+                let may_match = filter.as_ref().is_none_or(|filter| filter.matches(topic));
+                let Some(view) = cursor.view(streams).filter(|_| may_match) else { continue };
+                let mut offsets = self.locator.locate(letter, (view, false), filter, cursor.pending.next())?.peekable();
+                if offsets.peek().is_some() {
+                    // If all are open, as after a crash or a move, the name will receive the record anyway.
+                    offsets
+                        .find(|offset| !cursor.pending.is_open(*offset))
+                        .into_iter()
+                        .for_each(|it| cursor.pending.reopen(it));
+                    self.saving.push_back((saver.request(), letter.receipt));
+                    return Ok(true);
+                }
+            }
+        }
+        for view in streams.replicated_names().filter_map(|stream| streams.named(stream)) {
+            let Some(offset) = self.locator.locate(letter, (view, true), None, view.end_offset())?.next() else {
+                continue;
+            };
+            if self.waiting.is_empty() {
+                self.deadline = now + LEADER_TIMEOUT_NS;
+            }
+            let topic = String::from_utf8_lossy(topic).into_owned();
+            self.waiting.push((
+                letter.receipt,
+                Letter { kind, name: letter.group.clone(), stream: view.stream.clone(), offset, topic },
+            ));
+            return Ok(true);
+        }
+        // Never replay a replicated event, because every group would then receive it.
+        let is_replicated = streams.replicates(topic);
+        is_replicated.then(|| self.keep(letter.receipt, &letter.group));
+        Ok(is_replicated)
+    }
+
+    fn keep(&self, receipt: Receipt, group: &str) {
+        tracing::warn!(
+            target: LOG_TARGET, %group,
+            "cannot replay a dead letter because its group or its log record no longer exists; the dead letter stays in \
+             the queue"
+        );
+        self.answer(Returned::Kept(receipt));
+    }
+
+    /// Sends waiting dead letters to the leader, and handles its reply.
+    fn call_leader(&mut self, leader: &mut Leader, streams: &Streams, now: Nanos) {
+        if let Some((reply, count)) = self.call.as_mut().and_then(|(reply, count)| Some((reply.poll(now)?, *count))) {
+            self.call = None;
+            match reply {
+                Ok(Reply::Replayed(outcomes)) if outcomes.len() == count => {
+                    self.deadline = now + LEADER_TIMEOUT_NS;
+                    for ((receipt, letter), is_taken) in
+                        Vec::from_iter(self.waiting.drain(..count)).into_iter().zip(outcomes)
+                    {
+                        if is_taken { self.answer(Returned::Taken(receipt)) } else { self.keep(receipt, &letter.name) }
+                    }
+                }
+                _ if now < self.deadline => self.retry_at = now + RETRY_NS,
+                reply => {
+                    tracing::warn!(
+                        target: LOG_TARGET, error = reply.err(),
+                        "cannot replay dead letters to their groups through the cluster's leader; the dead letters stay \
+                         in the queue"
+                    );
+                    std::mem::take(&mut self.waiting)
+                        .into_iter()
+                        .for_each(|(receipt, _)| self.answer(Returned::Kept(receipt)));
+                }
+            }
+        }
+        if self.call.is_none() && !self.waiting.is_empty() && now >= self.retry_at {
+            let mut letters = Vec::new();
+            let mut topic_bytes = 0;
+            for (_, letter) in self.waiting.iter().take(REPLAYS_MAX) {
+                letters.push(letter.clone());
+                topic_bytes += letter.topic.len();
+                if topic_bytes > CALL_TOPIC_BYTES {
+                    break;
+                }
+            }
+            let count = letters.len();
+            self.call = Some((leader.call(Call::Replay(letters), now + CALL_TIMEOUT_NS, streams, now), count));
+        }
+    }
 }
 
 impl Locator {

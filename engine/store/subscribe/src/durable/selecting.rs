@@ -1,7 +1,4 @@
-//! Selects a bridge's records from before its last edit.
-//!
-//! The nodes of a cluster have no common boundary. In the replicated stream, the current filter therefore applies to
-//! all records, and those that only an earlier one matches are counted as *excluded*.
+//! Selects a bridge's records from before its last edit, with the filters that it had then.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -9,7 +6,7 @@ use std::time::{Duration, Instant};
 use eventstream_storage::TopicFilter;
 use eventstream_storage::format::RecordView;
 
-use super::LOG_TARGET;
+use super::name::Record;
 use crate::filter::MeteredFilter;
 use crate::reading::is_wanted;
 
@@ -18,9 +15,11 @@ const RECENT: Duration = Duration::from_secs(3600);
 
 #[derive(Default)]
 pub(super) struct Selections {
-    /// The offset from which only the consumer's own filter applies.
+    /// The offset from which only the name's own filter applies.
     pub boundary: u64,
     pub filters: Vec<(Range<u64>, TopicFilter)>,
+    /// The earlier filters that the bridge's user may no longer read. Records that only they match are *excluded*.
+    pub forbidden: Vec<(Range<u64>, TopicFilter)>,
     /// The offset before which the members evaluate `where` themselves.
     pub where_from: u64,
     /// Number of excluded records: in all, and since the last quiet hour.
@@ -29,22 +28,20 @@ pub(super) struct Selections {
 }
 
 impl Selections {
-    pub fn has_topic(&mut self, record: &RecordView<'_>, current: &TopicFilter, name: &str, is_shared: bool) -> bool {
+    pub fn has_topic(&mut self, record: &RecordView<'_>, name: &Record) -> bool {
         let topic = record.event().topic_bytes();
-        if record.offset >= self.boundary || (is_shared && current.matches(topic)) {
-            return current.matches(topic);
+        if record.offset >= self.boundary {
+            return name.definition.filter.matches(topic);
         }
-        let found = self.filters.iter().find(|(range, filter)| range.contains(&record.offset) && filter.matches(topic));
-        if let Some((_, old_filter)) = found.filter(|_| is_shared) {
+        let matches =
+            |(range, filter): &(Range<u64>, TopicFilter)| range.contains(&record.offset) && filter.matches(topic);
+        let is_selected = self.filters.iter().any(matches);
+        if !is_selected && self.forbidden.iter().any(matches) {
             let (total, recent) = self.excluded();
-            if recent == 0 {
-                tracing::warn!(target: LOG_TARGET, name, stream = "replicated", %old_filter, offset = record.offset,
-                    "a bridge's new filter skips undelivered events of the old one; they stay in the log, from this offset on");
-            }
             self.excluded = (total + 1, recent + 1);
             self.excluded_at = Some(Instant::now());
         }
-        found.is_some() && !is_shared
+        is_selected
     }
 
     pub fn is_wanted(&self, record: &RecordView<'_>, classes: [bool; 3], filter: &mut Option<MeteredFilter>) -> bool {

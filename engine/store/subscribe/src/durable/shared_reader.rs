@@ -1,34 +1,40 @@
-//! Shared readers, which read a stream once for all consumers that are at the same offset.
+//! Shared readers, which read a stream once for all cursors that are at the same offset.
 //!
-//! A consumer with its own reader checks every record against its filter, so 1,000 consumers would read each record
-//! 1,000 times. A consumer that is attached to a shared reader costs nothing until a record matches it.
+//! A cursor with its own reader checks every record against its filter, so 1,000 names would read each record 1,000
+//! times. A cursor that is attached to a shared reader costs nothing until a record matches it.
 //!
-//! - **Overload**: a consumer that has no capacity detaches, and uses its own reader until it reaches a shared reader's
+//! - **Overload**: a cursor that has no capacity detaches, and uses its own reader until it reaches a shared reader's
 //!   offset again.
-//! - **Invariant**: an attached consumer has no reader of its own, and has received all its records before the shared
-//!   reader's offset. Its `pending.next()` may lag behind that offset until it detaches or [`SharedReaders::note_positions`]
-//!   is called.
+//! - **Invariant**: an attached cursor has no reader of its own, and has received all its records before the shared
+//!   reader's offset. Its `pending.next()` may lag behind that offset until it detaches or
+//!   [`SharedReaders::note_positions`] is called.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 
-use eventstream_storage::StorageError;
 use eventstream_storage::log::{Gap, Item, Reader, View};
+use eventstream_storage::{StorageError, TopicFilter};
 
-use super::consumer::Consumer;
-use super::delivery::{CYCLE_RECORDS, DeliveryContext, Stepped, deliver_new};
+use super::cursor::Cursor;
+use super::delivery::{CYCLE_RECORDS, DeliveryContext, Stepped};
+use super::name::Name;
 use super::schedule::Schedule;
+use super::table::NameId;
 use crate::matcher::Matcher;
 use crate::reader_budget::Lease;
 
-/// Minimum number of consumers for a shared reader. For fewer consumers, separate readers are cheaper. Checking one
-/// filter is faster than a matcher lookup, and lets a reader skip whole segments.
+/// Minimum number of cursors for a shared reader. For fewer, separate readers are cheaper. Checking one filter is faster
+/// than a matcher lookup, and lets a reader skip whole segments.
 const SHARED_READER_MIN: usize = 4;
+
+/// A name, and the index of one of its cursors.
+pub(super) type CursorId = (NameId, usize);
+type ByName = HashMap<NameId, Name>;
 
 #[derive(Default)]
 pub(super) struct SharedReaders {
     pub all: Vec<SharedReader>,
-    /// The filters of all consumers that have members.
+    /// The filters of all names that have members.
     pub matcher: Matcher,
     next_id: u64,
 }
@@ -38,82 +44,76 @@ pub(super) struct SharedReader {
     stream: usize,
     pub reader: Reader,
     pub lease: Lease,
-    attached: HashSet<u32>,
+    /// The index of each name's attached cursor.
+    attached: HashMap<NameId, usize>,
 }
 
-/// The consumer state that a shared reader needs while it reads.
-pub(super) struct AttachedConsumers<'r> {
-    pub consumers: &'r mut HashMap<u32, Consumer>,
+/// The state that a shared reader needs while it reads.
+pub(super) struct AttachedNames<'r> {
+    pub names: &'r mut ByName,
     pub matcher: &'r mut Matcher,
     pub schedule: &'r mut Schedule,
 }
 
 impl SharedReaders {
-    /// Attaches consumers to the shared reader at their offset, creating one if there are enough of them. Returns
-    /// `false` if they must use their own readers.
+    /// Attaches cursors to the shared reader at their offset, or to a new one if there are enough of them.
     pub fn attach(
         &mut self,
         place: (usize, u64),
-        ids: impl ExactSizeIterator<Item = u32> + Clone,
-        consumers: &mut HashMap<u32, Consumer>,
-    ) -> bool {
+        ids: impl ExactSizeIterator<Item = CursorId> + Clone,
+        names: &mut ByName,
+    ) {
         let found = self.all.iter().position(|shared_reader| shared_reader.place() == place);
-        let Some(at) = found.or_else(|| {
-            let first = consumers.get_mut(&ids.clone().next().filter(|_| ids.len() >= SHARED_READER_MIN)?)?;
-            let (id, reader) = (self.next_id, first.reader.take()?.without_filter());
+        let index = found.or_else(|| {
+            let (name, cursor) = ids.clone().next().filter(|_| ids.len() >= SHARED_READER_MIN)?;
+            let reader = names.get_mut(&name)?.cursors[cursor].reader.take()?.without_filter();
             self.next_id += 1;
-            self.all.push(SharedReader {
-                id,
-                stream: place.0,
-                reader,
-                lease: Lease::default(),
-                attached: HashSet::new(),
-            });
+            let (lease, attached) = Default::default();
+            self.all.push(SharedReader { id: self.next_id, stream: place.0, reader, lease, attached });
             Some(self.all.len() - 1)
-        }) else {
-            return false;
-        };
-        self.all[at].add_consumers(ids, consumers);
-        true
-    }
-
-    /// Detaches a consumer from its shared reader, if it has one, and gives it its own reader.
-    pub fn detach(&mut self, id: u32, consumer: &mut Consumer) {
-        if let Some(shared_reader) =
-            self.all.iter_mut().find(|shared_reader| Some(shared_reader.id) == consumer.shared_reader)
-        {
-            shared_reader.detach_at(id, consumer, shared_reader.reader.offset());
+        });
+        if let Some(index) = index {
+            self.all[index].add_cursors(ids, names);
         }
     }
 
-    /// Removes shared readers that have no consumers, and merges those that are at the same offset.
-    pub fn tidy(&mut self, consumers: &mut HashMap<u32, Consumer>) {
+    fn of(&mut self, cursor: &Cursor) -> Option<&mut SharedReader> {
+        let id = cursor.shared_reader?;
+        self.all.iter_mut().find(|shared_reader| shared_reader.id == id)
+    }
+
+    /// Detaches a cursor from its shared reader, if it has one, and gives it its own reader.
+    pub fn detach(&mut self, id: NameId, cursor: &mut Cursor, filter: &TopicFilter) {
+        if let Some(shared_reader) = self.of(cursor) {
+            shared_reader.detach_at(id, cursor, filter, shared_reader.reader.offset());
+        }
+    }
+
+    /// Detaches a cursor that has got another position.
+    pub fn forget(&mut self, id: NameId, cursor: &mut Cursor) {
+        self.of(cursor).into_iter().for_each(|shared_reader| _ = shared_reader.attached.remove(&id));
+        cursor.shared_reader = None;
+    }
+
+    /// Removes shared readers that have no cursors, and merges those that are at the same offset.
+    pub fn tidy(&mut self, names: &mut ByName) {
         self.all.retain(|shared_reader| !shared_reader.attached.is_empty());
-        self.all.sort_unstable_by_key(|shared_reader| {
-            (shared_reader.place(), std::cmp::Reverse(shared_reader.attached.len()))
-        });
+        self.all.sort_unstable_by_key(|it| (it.place(), std::cmp::Reverse(it.attached.len())));
         self.all.dedup_by(|smaller, larger| {
             let have_met = smaller.place() == larger.place();
             if have_met {
-                larger.add_consumers(smaller.attached.drain(), consumers);
+                larger.add_cursors(smaller.attached.drain(), names);
             }
             have_met
         });
     }
 
-    /// Returns the offset that `consumer` reads next.
-    pub fn next_of(&self, consumer: &Consumer) -> u64 {
-        let shared_reader = self.all.iter().find(|shared_reader| Some(shared_reader.id) == consumer.shared_reader);
-        shared_reader.map_or(consumer.pending.next(), |shared_reader| shared_reader.reader.offset())
-    }
-
-    /// Updates the positions of all attached consumers, so that they can be saved.
-    pub fn note_positions(&self, consumers: &mut HashMap<u32, Consumer>) {
+    pub fn note_positions(&self, names: &mut ByName) {
         for shared_reader in &self.all {
-            for id in &shared_reader.attached {
-                consumers
+            for (id, index) in &shared_reader.attached {
+                names
                     .entry(*id)
-                    .and_modify(|attached_consumer| attached_consumer.pass_to(shared_reader.reader.offset()));
+                    .and_modify(|name| name.cursors[*index].pending.set_next(shared_reader.reader.offset()));
             }
         }
     }
@@ -125,31 +125,34 @@ impl SharedReader {
         (self.stream, self.reader.offset())
     }
 
-    fn add_consumers(&mut self, ids: impl Iterator<Item = u32>, consumers: &mut HashMap<u32, Consumer>) {
-        for id in ids {
-            let Some(consumer) = consumers.get_mut(&id) else { continue };
-            (consumer.shared_reader, consumer.reader) = (Some(self.id), None);
-            self.attached.insert(id);
+    fn add_cursors(&mut self, ids: impl Iterator<Item = CursorId>, names: &mut ByName) {
+        for (id, index) in ids {
+            let Some(name) = names.get_mut(&id) else { continue };
+            name.cursors[index].shared_reader = Some(self.id);
+            name.cursors[index].reader = None;
+            self.attached.insert(id, index);
         }
     }
 
-    /// Detaches a consumer, and gives it its own reader that starts at `offset`.
-    fn detach_at(&mut self, id: u32, attached_consumer: &mut Consumer, offset: u64) {
+    /// Detaches a cursor, and gives it its own reader that starts at `offset`.
+    fn detach_at(&mut self, id: NameId, cursor: &mut Cursor, filter: &TopicFilter, offset: u64) {
         self.attached.remove(&id);
-        (attached_consumer.shared_reader, attached_consumer.reader) =
-            (None, Some(self.reader.fork(offset, attached_consumer.filter.clone())));
-        attached_consumer.pass_to(offset);
+        cursor.shared_reader = None;
+        cursor.reader = Some(self.reader.fork(offset, filter.clone()));
+        cursor.pending.set_next(offset);
     }
 
-    /// Delivers the next records before offset `end` to the attached consumers, and wakes those that received one.
+    /// Delivers the next records before offset `end` to the attached cursors, and wakes the names that received one.
     pub fn read_on(
         &mut self,
         view: &Arc<View>,
         end: u64,
-        attached: &mut AttachedConsumers<'_>,
+        attached: &mut AttachedNames<'_>,
         context: &mut DeliveryContext<'_>,
     ) -> Result<Stepped, StorageError> {
-        let (start, mut records, mut without_room) = (self.reader.offset(), 0, Vec::new());
+        let start = self.reader.offset();
+        let mut records = 0;
+        let mut without_room = Vec::new();
         while !self.attached.is_empty() {
             let record = match self.reader.read_before(end.min(start + CYCLE_RECORDS))? {
                 Some(Item::Record(record)) => record,
@@ -160,44 +163,42 @@ impl SharedReader {
                 None => break,
             };
             for &id in attached.matcher.find(record.event().topic_bytes()) {
-                let is_for =
-                    |one: &&mut Consumer| one.shared_reader == Some(self.id) && one.classes[record.class as usize];
-                let Some(attached_consumer) = attached.consumers.get_mut(&id).filter(is_for) else { continue };
-                if attached.schedule.wake(id, attached_consumer) {
-                    attached_consumer.check_sockets(context);
-                    if !attached_consumer.pending.may_read() {
-                        without_room.push((id, record.offset));
-                        continue;
-                    }
+                let Some(name) = attached.names.get_mut(&id) else { continue };
+                let Some(index) = name.cursors.iter().position(|it| it.shared_reader == Some(self.id)) else {
+                    continue;
+                };
+                if attached.schedule.wake(id, name) {
+                    name.check_sockets(context);
                 }
-                deliver_new(&mut attached_consumer.pending, &record, context);
-                (records, attached_consumer.is_dirty) = (records + 1, true);
-                without_room.extend((!attached_consumer.pending.may_read()).then_some((id, record.offset + 1)));
+                let mut serving = name.serve(index, view);
+                if !serving.may_read(context.now) {
+                    without_room.push((id, index, record.offset));
+                } else if serving.offer(&record, context) {
+                    records += 1;
+                }
             }
-            for (id, next) in without_room.drain(..) {
-                attached
-                    .consumers
-                    .entry(id)
-                    .and_modify(|attached_consumer| self.detach_at(id, attached_consumer, next));
+            for (id, index, next) in without_room.drain(..) {
+                let Some(name) = attached.names.get_mut(&id) else { continue };
+                self.detach_at(id, &mut name.cursors[index], &name.record.definition.filter, next);
             }
         }
         Ok(Stepped { records, has_more: (start + 1..end).contains(&self.reader.offset()) })
     }
 
-    /// Notifies all attached consumers of a gap and detaches them. Each continues after the gap with its own reader.
+    /// Notifies all attached cursors of a gap and detaches them. Each continues after the gap with its own reader.
     #[cold]
     fn detach_all(
         &mut self,
         view: &Arc<View>,
         gap: Gap,
-        attached: &mut AttachedConsumers<'_>,
+        attached: &mut AttachedNames<'_>,
         context: &mut DeliveryContext<'_>,
     ) {
-        for id in std::mem::take(&mut self.attached) {
-            let Some(attached_consumer) = attached.consumers.get_mut(&id) else { continue };
-            attached.schedule.wake(id, attached_consumer);
-            self.detach_at(id, attached_consumer, gap.until);
-            attached_consumer.lose(view, gap, context);
+        for (id, index) in std::mem::take(&mut self.attached) {
+            let Some(name) = attached.names.get_mut(&id) else { continue };
+            attached.schedule.wake(id, name);
+            self.detach_at(id, &mut name.cursors[index], &name.record.definition.filter, gap.until);
+            name.serve(index, view).lose(gap, context);
         }
     }
 }

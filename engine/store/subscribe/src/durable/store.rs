@@ -1,382 +1,307 @@
-//! Stores consumer positions on disk, in one file with a line per consumer. Each save writes a complete new file and
-//! renames it over the old one.
+//! Stores the names of this node in one file. A save appends one line with what has changed. Once the appended lines
+//! outweigh the others, the file is replaced by one that has each record whole.
 //!
 //! ```text
-//!   subscriptions/positions       one checksum and JSON object per line; the first line has the count
-//!   subscriptions/positions.new   the new file, while it is being written
-//!   subscriptions/added           consumers created since the last save, so that creating one appends only a line
-//!   subscriptions/owners          one line for each consumer that belongs to a user, or that a file bridge created
-//!   subscriptions/filters         one line for each consumer that has a `where` filter
-//!   subscriptions/moves           the streams' topics, the positions in followed streams, and the bridges' boundaries
-//!   subscriptions/moves-unsaved   an empty file that exists while `moves` lacks a change of the streams
+//!   subscriptions/positions       a head, a line for each record, and a line for each later save; all have checksums
+//!   subscriptions/positions.new   the next file, while it is being written
+//!   subscriptions/moves-unsaved   an empty file that exists while `positions` lacks a change of the streams
 //!   subscriptions/damaged-N       a copy of a positions file that had a corrupt line
 //! ```
 //!
-//! - **Thread**: the delivery agent's runner, which may block on the disk. With a single file, each save needs one
-//!   `fdatasync`, regardless of the number of consumers.
-//! - **Invariant**: after a crash, the file is a complete snapshot from some earlier time. A record that it lists as
-//!   unacknowledged may have been acknowledged since, and is redelivered. It never lists a record as acknowledged that
-//!   was not.
+//! - **Thread**: the [saver's](super::saver), which blocks on the disk. Each save needs one `fdatasync`.
+//! - **Invariant**: after a crash, the file has the state of some earlier save. A record that it lists as unacknowledged
+//!   may have been acknowledged since, and is redelivered. It never lists a record as acknowledged that was not.
 
-use std::cell::RefCell;
+mod format_1;
+
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use eventstream_storage::checked_line::{append as encode, decode};
+use eventstream_names::{Changes, NameKind};
 use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::disk::{Disk, make_directory};
-use eventstream_storage::inventory::{expect_file, forget_file, restore_directory};
+use eventstream_storage::inventory::{PositionsHead, expect_file, forget_file, positions_head, restore_directory};
 use eventstream_storage::pinned::shown;
 use eventstream_storage::runs::Runs;
 use eventstream_storage::{StorageError, checked_line};
 use eventstream_text::file_mode::file_options;
 use serde::{Deserialize, Serialize};
 
+use super::cursor::SavedCursor;
+use super::edits::Timelines;
+use super::layouts::LayoutHistory;
+use super::name::SavedName;
+
 const LOG_TARGET: &str = "eventstream::subscribe::durable::store";
 
 const FILE: &str = "positions";
-const ADDED: &str = "added";
-const OWNERS: &str = "owners";
-const FILTERS: &str = "filters";
-const MOVES: &str = "moves";
 const MOVES_UNSAVED: &str = "moves-unsaved";
+const FORMAT: u32 = 2;
+/// Number of bytes that may be appended to even the smallest file.
+const APPENDED_BYTES_MIN: u64 = 64 << 10;
 
-/// The kind of a consumer: a durable subscription, which has one member at a time, or a group, which can have many.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum NameKind {
-    Durable,
-    Group,
+/// Everything that the file has.
+#[derive(Clone, Default)]
+pub(super) struct Contents {
+    pub names: BTreeMap<(NameKind, String), SavedName>,
+    pub layouts: Option<LayoutHistory>,
+    pub timelines: Timelines,
 }
 
-impl NameKind {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Durable => "durable",
-            Self::Group => "group",
+/// The records that may have changed since the last batch.
+#[derive(Default)]
+pub(super) struct Batch {
+    pub deleted: Vec<(NameKind, String)>,
+    pub names: Vec<SavedName>,
+    pub layouts: Option<LayoutHistory>,
+    pub timelines: Option<Timelines>,
+}
+
+impl Batch {
+    pub fn is_empty(&self) -> bool {
+        self.deleted.is_empty() && self.names.is_empty() && self.layouts.is_none() && self.timelines.is_none()
+    }
+}
+
+/// A line is a list of these.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Entry {
+    Name(SavedName),
+    /// The changes of the cursor with this index.
+    Cursor(NameKind, String, usize, Changes),
+    Deleted(NameKind, String),
+    Layouts(LayoutHistory),
+    Timelines(Timelines),
+}
+
+impl Contents {
+    /// Reads the files of any format. `read` returns a file of the directory, if it exists. Also returns whether the
+    /// positions file is intact.
+    pub fn load(read: impl Fn(&str) -> Result<Option<Vec<u8>>, StorageError>) -> Result<(Self, bool), StorageError> {
+        let bytes = read(FILE)?;
+        let head = bytes.as_deref().and_then(positions_head);
+        let is_intact = bytes.as_deref().is_none_or(|bytes| head.as_ref().is_some_and(|head| head.is_intact(bytes)));
+        let lines = || bytes.iter().flat_map(|bytes| bytes.split(|byte| *byte == b'\n')).filter(|it| !it.is_empty());
+        let entries = Vec::from_iter(lines().skip(usize::from(head.is_some())).map(checked_line::decode::<Vec<Entry>>));
+        if head.map_or(entries.iter().all(Option::is_none), |head| head.format < FORMAT) {
+            return Ok((format_1::load(lines(), read)?, is_intact));
+        }
+        let mut this = Self::default();
+        let mut has_all_changes = true;
+        for line in entries {
+            // Changes that build on a lost line would skip the records that it has opened.
+            has_all_changes &= line.is_some();
+            let usable = line.into_iter().flatten().filter(|it| has_all_changes || !matches!(it, Entry::Cursor(..)));
+            usable.for_each(|entry| this.apply(entry));
+        }
+        Ok((this, is_intact))
+    }
+
+    fn apply(&mut self, entry: Entry) {
+        match entry {
+            Entry::Name(saved) => _ = self.names.insert((saved.record.kind, saved.record.name.clone()), saved),
+            Entry::Cursor(kind, name, index, changes) => {
+                let cursor = self.names.get_mut(&(kind, name)).and_then(|saved| saved.cursors.get_mut(index));
+                cursor.into_iter().for_each(|cursor| cursor.position.apply(&changes));
+            }
+            Entry::Deleted(kind, name) => _ = self.names.remove(&(kind, name)),
+            Entry::Layouts(layouts) => self.layouts = Some(layouts),
+            Entry::Timelines(timelines) => self.timelines = timelines,
         }
     }
-}
 
-/// The saved definition and position of a consumer.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Saved {
-    pub kind: NameKind,
-    pub name: String,
-    pub filter: String,
-    /// The text of the `where` filter. It is stored separately, because older versions discard a position that has an
-    /// unknown key.
-    #[serde(skip)]
-    pub payload_filter: Option<String>,
-    pub classes: [bool; 3],
-    pub stream: String,
-    pub by_topic: bool,
-    /// The stream's epoch at the time of saving.
-    pub epoch: u32,
-    /// The offset of the next record to read. All earlier records are acknowledged, except those in `undone`.
-    pub next: u64,
-    /// The UNIX time at which an operator last moved the consumer, or 0.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub moved_ns: u64,
-    /// The records in `undone` that wait for a retry, each with its UNIX time in milliseconds.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub delayed: Vec<(u64, u64)>,
-    /// The records in `undone` that must be sent alone.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub suspects: Vec<u64>,
-    /// The offsets of the unacknowledged records before `next`, each with the number of its current attempt, or 0 if it
-    /// was never sent.
-    pub undone: Vec<(u64, u8)>,
-}
-
-impl Saved {
-    /// Returns the same consumer at a position without unacknowledged records.
-    pub(super) fn at(self, stream: String, epoch: u32, next: u64) -> Self {
-        Self { stream, epoch, next, delayed: Vec::new(), suspects: Vec::new(), undone: Vec::new(), ..self }
-    }
-
-    /// Keeps the oldest `count` unacknowledged records, and moves the position back to the next one.
-    pub(super) fn shorten(&mut self, count: usize) {
-        if self.undone.len() > count {
-            self.undone.sort_unstable();
-            self.next = self.undone[count].0;
-            self.undone.truncate(count);
-            self.delayed.retain(|(offset, _)| *offset < self.next);
-            self.suspects.retain(|offset| *offset < self.next);
+    /// Returns the entries that turn the stored record into `new`, if only its positions differ.
+    fn cursor_changes(&self, new: &SavedName) -> Option<Vec<Entry>> {
+        let (kind, name) = (new.record.kind, &new.record.name);
+        let old = self.names.get(&(kind, name.clone()))?;
+        let place =
+            |it: &SavedCursor| (it.stream.clone(), it.tag, it.selects_from, it.left_at, it.created_ns, it.stamp);
+        if old.record != new.record || !old.cursors.iter().map(place).eq(new.cursors.iter().map(place)) {
+            return None;
         }
+        let changed = old.cursors.iter().zip(&new.cursors).enumerate().filter(|(_, (old, new))| old != new);
+        changed
+            .map(|(index, (old, new))| {
+                Some(Entry::Cursor(kind, name.clone(), index, new.position.changes_since(&old.position)?))
+            })
+            .collect()
     }
 }
-
-pub(crate) fn is_zero(number: &u64) -> bool {
-    *number == 0
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Head {
-    format: u32,
-    names: usize,
-}
-
-const FORMAT: u32 = 1;
 
 pub struct Store {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
-    /// The `where` filters that may be on disk. `None` marks one whose removal has failed.
-    filters: BTreeMap<(NameKind, String), Option<String>>,
-    /// The last content of the positions file. Faulting in a large buffer at each save would double its cost.
-    buffer: RefCell<Vec<u8>>,
+    contents: Contents,
+    /// The changes that are in `contents`, but not in the file.
+    unwritten: Vec<Entry>,
+    /// The length of the file, and that of its whole records. `None` if the next write must replace it, because a file
+    /// must not be extended after a crash or a failed sync.
+    lengths: Option<(u64, u64)>,
+    /// Whether the directory has no file in the current format.
+    needs_upgrade: bool,
     /// Keeps the data directory locked for as long as the store can be written.
     data_directory: Option<Arc<DataDirectory>>,
 }
 
-/// Like [`encode`], for a `saved` whose records are in `undone` instead. A relay has tens of thousands, which serde writes three times slower.
-pub(super) fn encode_with(out: &mut Vec<u8>, saved: &Saved, undone: impl Iterator<Item = (u64, u8)>) {
-    checked_line::append_json(out, |out| {
-        let _ = serde_json::to_writer(&mut *out, saved);
-        out.truncate(out.len() - "]}".len());
-        // Entries with the same tens and attempts differ only in one digit.
-        let (mut entry, mut shared, mut digit_index, mut length) = ([0; 32], None, 0, 0);
-        undone.for_each(|(offset, attempts)| {
-            if shared.replace((offset / 10, attempts)) != shared {
-                length = 0;
-                let [mut first, mut second] = [itoa::Buffer::new(); 2];
-                for part in ["[", first.format(offset), ",", second.format(attempts), "],"] {
-                    digit_index = if part == "," { length - 1 } else { digit_index };
-                    entry[length..][..part.len()].copy_from_slice(part.as_bytes());
-                    length += part.len();
-                }
-            }
-            let start = out.len();
-            out.extend_from_slice(&entry);
-            out[start + digit_index] = b'0' + (offset % 10) as u8;
-            out.truncate(start + length);
-        });
-        out.pop_if(|last| *last == b',');
-        out.extend_from_slice(b"]}");
-    });
-}
-
 impl Store {
-    /// Opens the store's directory and loads the saved consumers. If the positions file is corrupt, logs an error and
-    /// keeps a copy of it.
+    /// Opens the store's directory and loads the saved names. If the positions file is corrupt, logs an error and keeps a
+    /// copy of it.
     pub fn open(
         disk: Arc<dyn Disk>,
         directory: &Path,
         data_directory: Option<Arc<DataDirectory>>,
-    ) -> Result<(Self, Vec<Saved>), StorageError> {
+    ) -> Result<Self, StorageError> {
         make_directory(&*disk, directory)?;
-        let names = disk.list(directory).map_err(StorageError::at(directory, "list"))?;
-        let mut this = Self {
-            disk,
-            directory: directory.to_owned(),
-            filters: BTreeMap::new(),
-            buffer: RefCell::default(),
-            data_directory,
+        let files = disk.list(directory).map_err(StorageError::at(directory, "list"))?;
+        let read = |name: &str| {
+            let path = directory.join(name);
+            let read = || {
+                let file = disk.open_to_read(&path)?;
+                let mut bytes = vec![0; file.length()? as usize];
+                let count = file.pread(&mut bytes, 0)?;
+                bytes.truncate(count);
+                Ok(bytes)
+            };
+            files.iter().any(|file| file == name).then(read).transpose().map_err(StorageError::at(&path, "read"))
         };
-        let read = |file| names.iter().any(|name| name == file).then(|| this.read(file)).transpose();
-        let (mut saved, is_intact) = read(FILE)?.map_or((Vec::new(), true), |bytes| parse(&bytes));
-        if let Some(added) = read(ADDED)? {
-            let damaged = merge_added(&mut saved, &added);
-            if damaged > 0 {
-                tracing::error!(
-                    target: LOG_TARGET,
-                    damaged, file = %shown(&directory.join(ADDED)).display(),
-                    "the saved entries of some new subscriptions are corrupt; these subscriptions will start over"
-                );
-            }
-        }
+        let (contents, is_intact) = Contents::load(read)?;
+        let needs_upgrade = read(FILE)?.as_deref().and_then(positions_head).is_none_or(|head| head.format < FORMAT);
+        let directory = directory.to_owned();
+        let mut this =
+            Self { disk, directory, contents, unwritten: Vec::new(), lengths: None, needs_upgrade, data_directory };
         if !is_intact {
-            let number = (1u32..).find(|number| !names.contains(&format!("damaged-{number}"))).unwrap_or_default();
-            let aside = directory.join(format!("damaged-{number}"));
+            let number = (1u32..).find(|number| !files.contains(&format!("damaged-{number}"))).unwrap_or_default();
+            let aside = this.directory.join(format!("damaged-{number}"));
             tracing::error!(
                 target: LOG_TARGET,
-                kept = saved.len(), file = %shown(&aside).display(),
+                kept = this.contents.names.len(), file = %shown(&aside).display(),
                 "the subscription positions file is corrupt; the readable positions are used, and the other \
                  subscriptions start over. A copy of the file is kept"
             );
-            let path = directory.join(FILE);
+            let path = this.directory.join(FILE);
             this.disk.rename(&path, &aside).map_err(StorageError::at(&path, "rename"))?;
-            let mut lines = Vec::new();
-            saved.iter().for_each(|saved| encode(&mut lines, saved));
-            this.write(saved.len(), [&lines[..]])?;
+            this.write()?;
         }
-        let filters = read(FILTERS)?.unwrap_or_default();
-        for line in filters.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
-            match decode(line) {
-                Some((key, text)) => _ = this.filters.insert(key, Some(text)),
-                None => tracing::error!(
-                    target: LOG_TARGET,
-                    file = %shown(&directory.join(FILTERS)).display(),
-                    "a subscription's saved filter is corrupt; the subscription keeps its position, but has no filter"
-                ),
-            }
-        }
-        for one in &mut saved {
-            one.payload_filter = this.filters.get(&(one.kind, one.name.clone())).cloned().flatten();
-        }
-        Ok((this, saved))
+        Ok(this)
+    }
+
+    pub(super) fn contents(&self) -> &Contents {
+        &self.contents
+    }
+
+    pub(super) fn needs_upgrade(&self) -> bool {
+        self.needs_upgrade
     }
 
     pub(super) fn runs(&self) -> Option<Arc<Runs>> {
         self.data_directory.as_ref()?.runs().cloned()
     }
 
-    /// Durably sets or removes a consumer's `where` filter. Call this before adding a consumer, and after deleting one.
-    pub(super) fn set_filter(&mut self, kind: NameKind, name: &str, text: Option<&str>) -> Result<(), StorageError> {
-        let key = (kind, name.to_owned());
-        if text.is_none() && !self.filters.contains_key(&key) {
+    /// Takes over the changes of a batch, without writing them.
+    pub(super) fn apply(&mut self, Batch { deleted, names, layouts, timelines }: Batch) {
+        let mut record = |contents: &mut Contents, entry: Entry| {
+            self.unwritten.push(entry.clone());
+            contents.apply(entry);
+        };
+        deleted.into_iter().for_each(|(kind, name)| record(&mut self.contents, Entry::Deleted(kind, name)));
+        for saved in names {
+            let entries = self.contents.cursor_changes(&saved).unwrap_or_else(|| vec![Entry::Name(saved)]);
+            entries.into_iter().for_each(|entry| record(&mut self.contents, entry));
+        }
+        let others = layouts.map(Entry::Layouts).into_iter().chain(timelines.map(Entry::Timelines));
+        others.for_each(|entry| record(&mut self.contents, entry));
+    }
+
+    /// Durably saves a batch, and the log's runs if they need it. After an error, the next save includes this batch.
+    pub(super) fn save(&mut self, batch: Batch) -> Result<(), String> {
+        self.runs().iter().for_each(|runs| runs.save_if_due());
+        self.apply(batch);
+        if self.unwritten.is_empty() { Ok(()) } else { self.write().map_err(|error| error.to_string()) }
+    }
+
+    /// Saves the last batch, and leaves only whole records in the file, so that any later change to it is noticed.
+    pub(super) fn close(&mut self, batch: Batch) -> Result<(), StorageError> {
+        self.apply(batch);
+        let has_appended = self.lengths.is_some_and(|(length, whole_bytes)| length > whole_bytes);
+        if self.unwritten.is_empty() && !has_appended {
             return Ok(());
         }
-        self.filters.insert(key, text.map(str::to_owned));
-        let (path, mut bytes) = (self.directory.join(FILTERS), Vec::new());
-        self.filters.iter().filter(|(_, text)| text.is_some()).for_each(|filter| encode(&mut bytes, &filter));
-        self.replace_list(&path, bytes)?;
-        self.filters.retain(|_, text| text.is_some());
+        // A full disk may have space for a line, but not for a file.
+        self.replace().or_else(|_| self.write())
+    }
+
+    pub(super) fn write(&mut self) -> Result<(), StorageError> {
+        let line = checked_line::encode(&self.unwritten);
+        let is_short =
+            |(length, whole_bytes): &(u64, u64)| length + line.len() as u64 <= 2 * whole_bytes + APPENDED_BYTES_MIN;
+        let path = self.directory.join(FILE);
+        let file = self.disk.open(&path).ok();
+        let usable = self.lengths.take().filter(is_short).zip(file);
+        let Some(((length, whole_bytes), file)) =
+            usable.filter(|((length, _), file)| file.length().ok() == Some(*length))
+        else {
+            // Only the last entry is needed, to remember that the file is outdated.
+            self.unwritten.drain(..self.unwritten.len().saturating_sub(1));
+            return self.replace();
+        };
+        file.pwrite_all(line.as_bytes(), length)
+            .and_then(|()| file.fdatasync())
+            .map_err(StorageError::at(&path, "append to"))?;
+        self.lengths = Some((length + line.len() as u64, whole_bytes));
+        // Losing the changes of a position only repeats events.
+        if self.unwritten.drain(..).any(|entry| !matches!(entry, Entry::Cursor(..))) {
+            expect_file(&path, length + line.len() as u64);
+        }
         Ok(())
     }
 
-    fn read(&self, file: &str) -> Result<Vec<u8>, StorageError> {
-        let path = self.directory.join(file);
-        let read = || {
-            let file = self.disk.open_to_read(&path)?;
-            let mut bytes = vec![0; file.length()? as usize];
-            let count = file.pread(&mut bytes, 0)?;
-            bytes.truncate(count);
-            Ok(bytes)
-        };
-        read().map_err(StorageError::at(&path, "read"))
-    }
-
-    /// Durably adds one consumer. After an error, the next change must be a full [`write`](Self::write), because a file
-    /// must not be synced again after a failed sync.
-    pub(super) fn add(&self, saved: &Saved) -> Result<(), StorageError> {
-        // Start with a newline, because a crash may have left an unterminated line.
-        let (path, mut line) = (self.directory.join(ADDED), vec![b'\n']);
-        encode(&mut line, saved);
-        let added = || {
-            let file = match self.disk.open(&path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => self.disk.create(&path),
-                opened => opened,
-            }?;
-            let end = file.length()?;
-            let synced = file.pwrite_all(&line, end).and_then(|()| file.fdatasync());
-            synced.and_then(|()| self.disk.sync_directory(&self.directory)).inspect_err(|_| _ = file.truncate(end))?;
-            expect_file(&path, end + line.len() as u64);
-            Ok(())
-        };
-        added().map_err(StorageError::at(&path, "append to"))
-    }
-
-    /// Durably replaces all saved consumers with `lines`, which describe `names` consumers.
-    pub fn write<'l>(&self, names: usize, lines: impl IntoIterator<Item = &'l [u8]>) -> Result<(), StorageError> {
+    /// Replaces the file atomically and durably.
+    fn replace(&mut self) -> Result<(), StorageError> {
+        let Contents { names, layouts, timelines } = &self.contents;
+        let timelines = (!timelines.is_empty()).then(|| Entry::Timelines(timelines.clone()));
+        let others = Vec::from_iter(layouts.clone().map(Entry::Layouts).into_iter().chain(timelines));
+        let mut bytes = checked_line::encode(&PositionsHead { format: FORMAT, line_count: names.len() + others.len() })
+            .into_bytes();
+        others
+            .into_iter()
+            .chain(names.values().cloned().map(Entry::Name))
+            .for_each(|it| checked_line::append(&mut bytes, &[it]));
         let path = self.directory.join(FILE);
-        let bytes = &mut *self.buffer.borrow_mut();
-        bytes.clear();
-        encode(bytes, &Head { format: FORMAT, names });
-        lines.into_iter().for_each(|line| bytes.extend_from_slice(line));
-        bytes.shrink_to(4 * bytes.len());
-        let written = || {
-            self.replace(&path, bytes)?;
-            // Remove `added` only after the rename is durable, because new consumers are stored nowhere else until
-            // then. If it stayed, it would bring back deleted consumers.
-            forget_file(&self.directory.join(ADDED));
-            match self.disk.remove(&self.directory.join(ADDED)) {
-                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-                removed => removed.and_then(|()| self.disk.sync_directory(&self.directory)),
-            }
-        };
-        written().map_err(StorageError::at(&path, "write"))
-    }
-
-    /// Replaces a file atomically and durably.
-    fn replace(&self, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-        restore_directory(&*self.disk, &self.directory).map_err(|failed| failed.error)?;
-        self.disk.replace(path, bytes).inspect(|()| expect_file(path, 1))
-    }
-
-    /// Returns the key and owner of each consumer. Skips corrupt lines.
-    pub(super) fn read_owners(&self) -> Result<Vec<(String, String)>, StorageError> {
-        let files = self.disk.list(&self.directory).map_err(StorageError::at(&self.directory, "list"))?;
-        let bytes = if files.iter().any(|file| file == OWNERS) { self.read(OWNERS)? } else { Vec::new() };
-        Ok(bytes.split(|byte| *byte == b'\n').filter_map(decode).collect())
-    }
-
-    pub(super) fn write_owners<'u>(&self, owners: impl Iterator<Item = (String, &'u str)>) -> Result<(), StorageError> {
-        let (path, mut bytes) = (self.directory.join(OWNERS), Vec::new());
-        owners.for_each(|owner| encode(&mut bytes, &owner));
-        self.replace_list(&path, bytes)
-    }
-
-    /// Returns the content of the `moves` file, if there is one.
-    pub(super) fn read_moves<T: serde::de::DeserializeOwned>(&self) -> Result<Option<T>, StorageError> {
-        let corrupt = || StorageError::new(&self.directory.join(MOVES), "read", ErrorKind::InvalidData.into());
-        match self.read(MOVES) {
-            Err(error) if error.error.kind() == ErrorKind::NotFound => Ok(None),
-            bytes => decode(bytes?.trim_ascii_end()).map(Some).ok_or_else(corrupt),
+        restore_directory(&*self.disk, &self.directory)?;
+        if path.metadata().is_ok_and(|old| old.len() > bytes.len() as u64) {
+            forget_file(&path);
         }
-    }
-
-    pub(super) fn write_moves(&self, line: &str) -> Result<(), StorageError> {
-        let path = self.directory.join(MOVES);
-        self.replace(&path, line.as_bytes()).map_err(StorageError::at(&path, "write"))?;
-        // A marker that remains only makes consumers read more streams.
+        let replaced = self.disk.replace(&path, &bytes);
+        if path.exists() {
+            expect_file(&path, 1);
+        }
+        // The rename may have taken place even if the result is an error.
+        self.lengths.take_if(|_| replaced.as_ref().is_err_and(|error| error.kind() != ErrorKind::StorageFull));
+        replaced.map_err(StorageError::at(&path, "write"))?;
+        self.lengths = Some((bytes.len() as u64, bytes.len() as u64));
+        self.unwritten.clear();
+        self.needs_upgrade = false;
+        // Leftovers are ignored, and a marker that remains only makes names read more streams.
+        for path in format_1::SIDE_FILES.iter().map(|name| self.directory.join(name)) {
+            forget_file(&path);
+            let _ = path.exists().then(|| self.disk.remove(&path));
+        }
         let _ = std::fs::remove_file(self.directory.join(MOVES_UNSAVED));
         Ok(())
     }
 
-    /// Records that `moves` is outdated. This needs no free space.
-    pub(super) fn mark_moves_unsaved(&self) -> std::io::Result<()> {
-        file_options()
-            .create(true)
-            .truncate(true)
-            .open(self.directory.join(MOVES_UNSAVED))
-            .and_then(|_| self.disk.sync_directory(&self.directory))
+    /// Records that the saved layouts are outdated. This needs no free space.
+    pub(super) fn mark_moves_unsaved(&self) -> io::Result<()> {
+        file_options().create(true).truncate(true).open(self.directory.join(MOVES_UNSAVED))?;
+        self.disk.sync_directory(&self.directory)
     }
 
     pub(super) fn are_moves_unsaved(&self) -> bool {
         self.directory.join(MOVES_UNSAVED).exists()
     }
-
-    /// Replaces a file that has no count. An empty last line lets a backup distinguish a removal from a truncation.
-    fn replace_list(&self, path: &Path, mut lines: Vec<u8>) -> Result<(), StorageError> {
-        lines.push(b'\n');
-        self.replace(path, &lines).map_err(StorageError::at(path, "write"))
-    }
-}
-
-/// Parses the positions file. Returns the readable entries, and whether the whole file was valid.
-fn parse(bytes: &[u8]) -> (Vec<Saved>, bool) {
-    let mut lines = bytes.split(|byte| *byte == b'\n');
-    let head = lines.next().and_then(decode::<Head>).filter(|head| head.format == FORMAT);
-    let mut is_intact = bytes.ends_with(b"\n");
-    let mut saved = Vec::new();
-    for line in lines.filter(|line| !line.is_empty()) {
-        match decode::<Saved>(line).filter(|saved| saved.undone.iter().all(|(offset, _)| *offset < saved.next)) {
-            Some(one) => saved.push(one),
-            None => is_intact = false,
-        }
-    }
-    is_intact &= head.is_some_and(|head| head.names == saved.len());
-    (saved, is_intact)
-}
-
-/// Adds the consumers from the `added` file that are missing from `saved`. Returns the number of corrupt lines.
-///
-/// A corrupt last line is not counted, because it may be a torn write from a crash. In that case, the subscription was
-/// never confirmed to the client.
-fn merge_added(saved: &mut Vec<Saved>, bytes: &[u8]) -> usize {
-    let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-    let lines: Vec<Option<Saved>> = lines.map(decode).collect();
-    let damaged = lines.iter().rev().skip(1).filter(|line| line.is_none()).count();
-    let all = lines.into_iter().flatten().chain(saved.drain(..));
-    let by_name: BTreeMap<_, _> = all.map(|one| ((one.kind, one.name.clone()), one)).collect();
-    saved.extend(by_name.into_values());
-    damaged
 }
 
 #[cfg(test)]

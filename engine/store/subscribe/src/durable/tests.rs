@@ -1,8 +1,14 @@
 mod shared_reader;
 
+use std::collections::HashMap;
+use std::sync::Mutex;
+
 use eventstream_core::frame::{Class, FrameHeader, Priority, encode};
 use eventstream_core::log_options::LogOptions;
 use eventstream_metrics::Counters;
+use eventstream_names::registry::Entries;
+use eventstream_names::{Definition, NameKind, Run, SAVE_AFTER_NS, SavedPosition};
+use eventstream_storage::TopicFilter;
 use eventstream_storage::disk::{Disk, FaultyDisk, RealDisk};
 use eventstream_storage::format::Record;
 use eventstream_storage::log::EventLog;
@@ -10,16 +16,19 @@ use tempfile::TempDir;
 
 use super::super::client::Client;
 use super::super::client_request::Response;
-use super::super::link::ConnectionKey;
+use super::super::link::{ConnectionKey, NameCommand};
 use super::super::write_lock::WriteLock;
+use super::cursor::SavedCursor;
+use super::name::SavedName;
+use super::store::Batch;
 use super::*;
 
-/// Test fixture: a temporary directory with an event log and its durable consumers.
+/// Test fixture: a temporary directory with an event log and its names.
 struct Fixture {
     disk: Arc<FaultyDisk>,
     log: EventLog,
     streams: Streams,
-    names: DurableConsumers,
+    names: Names,
     counters: Counters,
     clients: HashMap<ConnectionKey, Client>,
     /// The peer ends of the clients' sockets, which are never read.
@@ -31,23 +40,17 @@ struct Fixture {
 
 const CLASSES: [bool; 3] = [false, true, true];
 
-pub(super) fn saved(next: u64, undone: Vec<(u64, u8)>, epoch: u32) -> Saved {
-    let (kind, by_topic, classes) = (NameKind::Durable, false, CLASSES);
-    Saved {
-        kind,
-        name: "d".into(),
-        filter: "a".into(),
-        payload_filter: None,
-        classes,
-        stream: "default".into(),
-        by_topic,
-        epoch,
-        next,
-        moved_ns: 0,
-        suspects: Vec::new(),
-        delayed: Vec::new(),
-        undone,
-    }
+/// Returns a position whose open records have these offsets and attempts.
+pub(super) fn position(epoch: u32, next: u64, open: &[(u64, u8)]) -> SavedPosition {
+    let open = open.iter().map(|(offset, attempt)| (*offset, Run::single(*attempt))).collect();
+    SavedPosition { open, ..SavedPosition::at(epoch, next) }
+}
+
+pub(super) fn saved(name: &str, position: SavedPosition) -> SavedName {
+    let filter = TopicFilter::parse("a").unwrap();
+    let definition = Definition { filter, payload_filter: None, classes: CLASSES, by_topic: false };
+    let cursors = vec![SavedCursor { stream: "default".into(), position, ..SavedCursor::default() }];
+    SavedName { record: name::Record::new(NameKind::Durable, name.into(), None, definition), cursors }
 }
 
 fn append(log: &mut EventLog, topic: &str, records: u64) {
@@ -61,33 +64,64 @@ fn append(log: &mut EventLog, topic: &str, records: u64) {
 }
 
 impl Fixture {
-    fn new(records: u64, kept: Vec<Saved>) -> Self {
+    fn new(records: u64, kept: Vec<SavedName>) -> Self {
+        Self::with(records, kept, None)
+    }
+
+    /// With a `cluster`, the log is its replicated stream.
+    fn with(records: u64, kept: Vec<SavedName>, cluster: Option<Box<dyn ClusterLink>>) -> Self {
         let directory = TempDir::new().unwrap();
         let (mut log, _) =
             EventLog::open(Arc::new(RealDisk), &directory.path().join("log"), LogOptions::new("default")).unwrap();
         append(&mut log, "a", records);
         let disk = Arc::new(FaultyDisk::new(&directory.path().join("journal")).unwrap());
-        let streams = Streams::new([log.view()]);
-        let (store, _) = Store::open(disk.clone() as Arc<dyn Disk>, &directory.path().join("names"), None).unwrap();
-        let spec = DurableSpec { store: Some(store), saved: kept, letters: None, names_max: 8, cluster: None };
-        let names = DurableConsumers::new(spec, &streams, 0);
-        let (counters, clients, peers) = (Counters::default(), HashMap::new(), Vec::new());
-        Self { directory, disk, log, streams, names, counters, clients, peers, now: 0 }
+        let streams = match cluster {
+            Some(_) => Streams::default().with_replicated(Some((log.view(), Vec::new()))),
+            None => Streams::new([log.view()]),
+        };
+        let mut store = Store::open(disk.clone() as Arc<dyn Disk>, &directory.path().join("names"), None).unwrap();
+        store.save(Batch { names: kept, ..Batch::default() }).unwrap();
+        let waker = Waker::new().unwrap();
+        let spec = DurableSpec {
+            store: Some(store),
+            letters: None,
+            names_max: 8,
+            cluster,
+            waker,
+            is_confirmed: Box::new(|| true),
+        };
+        let names = Names::new(spec, &streams);
+        let counters = Counters::default();
+        Self { directory, disk, log, streams, names, counters, clients: HashMap::new(), peers: Vec::new(), now: 0 }
     }
 
+    /// Runs the agent's maintenance, and waits for the disk.
+    fn maintain(&mut self) {
+        self.names.maintain(&self.streams, self.now);
+        while self.names.saver.is_saving() {
+            std::thread::yield_now();
+            self.names.maintain(&self.streams, self.now);
+        }
+    }
+
+    /// Returns `waiting` as the error if the join does not complete in a few cycles.
     fn join(&mut self, connection: ConnectionKey, asked: &str) -> Result<(), &'static str> {
         let asked = crate::request::subscribe(asked.as_bytes()).unwrap();
-        let kept = asked.kept.clone().unwrap();
-        let joining = Joining {
-            asked: &asked,
-            filter: None,
-            options: &kept,
-            classes: CLASSES,
-            streams: &self.streams,
-            user: None,
+        let options = asked.kept.clone().unwrap();
+        let key = (connection, asked.sub);
+        let mut step = JoinStep::New;
+        let attempt = |_| {
+            let joining = Joining::new(&asked, &options, CLASSES, &self.streams);
+            let joined = match self.names.join(key, joining, &mut step, self.now, &mut self.counters) {
+                Ok(_) => Some(Ok(())),
+                Err(Halt::Refused(refusal)) => Some(Err(refusal.code)),
+                Err(Halt::Waiting) => None,
+            };
+            self.maintain();
+            joined
         };
-        let joined = self.names.join((connection, asked.sub), &joining, self.now, &mut self.counters);
-        joined.map_err(|refusal| refusal.code)?;
+        let joined = (0..5).find_map(attempt).unwrap_or(Err("waiting"));
+        joined.inspect_err(|_| self.names.cancel_join(key, &step))?;
         self.clients.entry(connection).or_insert_with(|| {
             let (ours, theirs) = std::os::unix::net::UnixStream::pair().unwrap();
             self.peers.push(theirs);
@@ -108,44 +142,61 @@ impl Fixture {
         };
         let (count, failed) = self.names.step(&mut context);
         assert!(failed.is_none(), "{failed:?}");
-        self.names.save_if_due(self.now);
+        self.maintain();
         count
     }
 
-    fn on_disk(&self) -> Vec<Saved> {
-        Store::open(Arc::new(RealDisk), &self.directory.path().join("names"), None).unwrap().1
+    fn done(&mut self, key: Key, offsets: &[u64]) -> bool {
+        self.names.table.respond(key, Response::Done(offsets.to_vec()), self.now)
     }
 
-    fn offset(&self) -> u64 {
-        self.names.list(&self.streams)[0].position.offset
+    fn delete(&mut self, kind: Option<NameKind>, name: &str) -> Result<NameKind, String> {
+        let (answer, result) = std::sync::mpsc::channel();
+        self.names.run(NameCommand::Delete { kind, name: name.into(), answer }, &self.streams, self.now);
+        (0..5).for_each(|_| self.maintain());
+        result.try_recv().unwrap()
+    }
+
+    fn wait_for_timer(&mut self) -> usize {
+        self.now = self.names.due(self.now).unwrap();
+        self.step()
+    }
+
+    fn on_disk(&self) -> Vec<SavedPosition> {
+        let store = Store::open(Arc::new(RealDisk), &self.directory.path().join("names"), None).unwrap();
+        store.contents().names.values().map(|saved| saved.cursors[0].position.clone()).collect()
+    }
+
+    fn offsets(&mut self) -> Vec<u64> {
+        self.names.list(&self.streams, self.now).iter().map(|name| name.position.offset).collect()
+    }
+
+    fn offset(&mut self) -> u64 {
+        self.offsets()[0]
     }
 }
 
-const DURABLE: &str = r#"{"sub":1,"filter":"a","durable":"d","start":"earliest","max_in_flight":2}"#;
+const DURABLE: &str = r#"{"sub":1,"filter":"a","durable":"d","max_in_flight":2}"#;
 
 #[test]
 fn reads_stop_at_max_in_flight_and_changes_are_saved() {
     let mut fixture = Fixture::new(5, Vec::new());
     fixture.join(1, DURABLE).unwrap();
     assert_eq!((fixture.on_disk()[0].next, fixture.step(), fixture.step()), (0, 2, 0));
-    assert!(
-        fixture.names.respond((1, 1), Response::Done(vec![1]), fixture.now)
-            && !fixture.names.respond((1, 2), Response::Done(vec![0]), fixture.now)
-    );
+    assert!(fixture.done((1, 1), &[1]) && !fixture.done((1, 2), &[0]));
     assert_eq!((fixture.step(), fixture.offset()), (1, 0));
-    assert!(fixture.names.respond((1, 1), Response::Done(vec![0]), fixture.now));
+    assert!(fixture.done((1, 1), &[0]));
     assert_eq!((fixture.step(), fixture.offset()), (1, 2));
     assert_eq!(fixture.on_disk()[0].next, 0, "the save was not due yet");
-    fixture.now = fixture.names.due().unwrap();
+    fixture.wait_for_timer();
     assert!(fixture.now <= 1_000_000_000);
-    fixture.step();
-    assert_eq!(fixture.on_disk(), [saved(4, vec![(2, 1), (3, 1)], fixture.log.epoch())]);
-    assert_eq!(fixture.names.due(), None);
+    assert_eq!(Vec::from_iter(fixture.on_disk()[0].records().map(|(offset, _)| offset)), [2, 3]);
+    assert_eq!(fixture.names.due(fixture.now), None);
 }
 
 #[test]
 fn a_truncated_position_resumes_at_the_first_valid_offset() {
-    let mut fixture = Fixture::new(3, vec![saved(50, vec![(1, 1), (40, 1)], 900)]);
+    let mut fixture = Fixture::new(3, vec![saved("d", position(900, 50, &[(1, 1), (40, 1)]))]);
     fixture.join(1, DURABLE).unwrap();
     // The member gets a gap notice, and then the unacknowledged record from before the truncation.
     assert_eq!((fixture.step(), fixture.offset()), (0, 1));
@@ -153,35 +204,26 @@ fn a_truncated_position_resumes_at_the_first_valid_offset() {
     assert!(client.waiting_bytes() > 0, "expected a buffered gap notice");
     client.flush();
     assert_eq!(fixture.step(), 1);
-    assert!(fixture.names.respond((1, 1), Response::Done(vec![1]), fixture.now));
-    fixture.now = fixture.names.due().unwrap();
-    fixture.step();
-    assert_eq!(fixture.on_disk(), [saved(3, Vec::new(), fixture.log.epoch())]);
+    assert!(fixture.done((1, 1), &[1]));
+    fixture.wait_for_timer();
+    assert_eq!(fixture.on_disk(), [position(fixture.log.epoch(), 3, &[])]);
 }
 
 #[test]
-fn a_consumer_is_not_created_if_it_cannot_be_saved() {
+fn a_name_is_not_created_or_deleted_if_that_cannot_be_saved() {
     let mut fixture = Fixture::new(2, Vec::new());
     fixture.disk.faults().fail_syncs(1);
     assert_eq!(fixture.join(1, DURABLE), Err("not_kept"));
-    assert_eq!((fixture.names.list(&fixture.streams), fixture.on_disk()), (Vec::new(), Vec::new()));
+    fixture.maintain();
+    assert_eq!((fixture.offsets(), fixture.on_disk()), (Vec::new(), Vec::new()));
     fixture.join(1, DURABLE).unwrap();
     fixture.step();
-    assert!(fixture.names.respond((1, 1), Response::Done(vec![0]), fixture.now));
-    // Likewise, a consumer stays if its deletion cannot be saved.
-    fixture.names.leave((1, 1), fixture.now);
+    assert!(fixture.done((1, 1), &[0]));
+    fixture.names.table.leave((1, 1), true);
     fixture.disk.faults().fail_syncs(1);
-    assert!(fixture.names.delete(None, "d", 0).is_err());
-    assert_eq!((fixture.on_disk().len(), fixture.offset()), (1, 1));
-    // Changes made during a disk failure are saved once the disk recovers.
-    fixture.now = fixture.names.due().unwrap();
-    fixture.disk.faults().fail_syncs(1);
-    fixture.step();
-    assert_eq!(fixture.on_disk()[0].undone, []);
-    fixture.now = fixture.names.due().unwrap();
-    fixture.step();
-    assert_eq!(fixture.on_disk()[0].undone, [(1, 2)]);
-    assert_eq!(fixture.names.delete(None, "d", 0), Ok(NameKind::Durable));
+    assert!(fixture.delete(None, "d").is_err());
+    assert_eq!((fixture.on_disk(), fixture.offset()), (vec![position(fixture.log.epoch(), 2, &[(1, 2)])], 1));
+    assert_eq!(fixture.delete(None, "d"), Ok(NameKind::Durable));
     assert_eq!(fixture.on_disk(), []);
 }
 
@@ -195,131 +237,100 @@ fn a_name_can_be_joined_only_with_its_own_options() {
     fixture.join(3, r#"{"sub":1,"filter":"a","group":"d"}"#).unwrap();
     assert_eq!(fixture.join(3, r#"{"sub":2,"filter":"a","group":"d","key":"topic"}"#), Err("group_mismatch"));
     assert_eq!(fixture.join(4, r#"{"sub":1,"filter":"a","durable":"s","stream":"s"}"#), Err("no_such_stream"));
-    assert!(fixture.names.delete(None, "d", 0).unwrap_err().contains("--kind"));
-    assert!(fixture.names.delete(Some(NameKind::Group), "d", 0).unwrap_err().contains("in use"));
+    assert!(fixture.delete(None, "d").unwrap_err().contains("--kind"));
+    assert!(fixture.delete(Some(NameKind::Group), "d").unwrap_err().contains("in use"));
 }
 
-/// An in-memory stand-in for the cluster's position store.
+/// An in-memory stand-in for the cluster's log, as its leader or as a node that has no leader.
 #[derive(Clone, Default)]
-struct Kept(Arc<std::sync::Mutex<Log>>);
+struct Link(Arc<Mutex<Log>>);
 
 #[derive(Default)]
 struct Log {
     /// The current term, if this node is the leader.
     term: Option<u64>,
-    positions: std::collections::BTreeMap<String, Vec<u8>>,
+    entries: BTreeMap<String, Vec<u8>>,
+    /// Whether the other nodes do not respond, and the save that waits for them.
+    lacks_quorum: bool,
+    waiting: Option<Done<()>>,
 }
 
-impl SharedPositions for Kept {
-    fn identity(&self) -> Option<String> {
-        Some("c1".to_owned())
+impl ClusterLink for Link {
+    fn log_id(&self) -> Option<u64> {
+        Some(1)
     }
 
     fn term(&self) -> Option<u64> {
         self.0.lock().unwrap().term
     }
 
-    fn load(&self) -> Option<(u64, Positions)> {
-        let kept = self.0.lock().unwrap();
-        Some((kept.term?, kept.positions.clone().into_iter().collect()))
+    fn load(&self, done: Done<(u64, Entries)>) {
+        let log = self.0.lock().unwrap();
+        done(Ok((log.term.unwrap(), log.entries.clone().into_iter().collect())));
     }
 
-    fn save(&self, term: u64, changed: Positions) -> std::io::Result<()> {
-        let mut kept = self.0.lock().unwrap();
-        if kept.term != Some(term) {
-            return Err(std::io::Error::other("this node is no longer the leader"));
+    fn save(&self, _: u64, entries: Entries, done: Done<()>) {
+        let mut log = self.0.lock().unwrap();
+        if log.lacks_quorum {
+            log.waiting = Some(done);
+        } else {
+            log.entries.extend(entries);
+            log.entries.retain(|_, value| !value.is_empty());
+            done(Ok(()));
         }
-        changed.into_iter().for_each(|(name, position)| _ = kept.positions.insert(name, position));
-        kept.positions.retain(|_, position| !position.is_empty());
-        Ok(())
+    }
+
+    fn call_leader(&self, _: Vec<u8>, done: Done<Vec<u8>>) {
+        done(Err("there is no leader".into()));
+    }
+
+    fn take_call(&self) -> Option<(Vec<u8>, Done<Vec<u8>>)> {
+        None
     }
 }
 
 #[test]
-fn only_the_leader_serves_names_of_the_replicated_stream() {
-    let mut fixture = Fixture::new(3, Vec::new());
-    let kept = Kept::default();
-    fixture.streams = Streams::default().with_replicated(Some((fixture.log.view(), Vec::new())));
-    fixture.names.cluster = Some(Cluster::new(Box::new(kept.clone())));
+fn only_the_leader_serves_a_name_that_has_only_replicated_events() {
+    let link = Link::default();
+    let mut fixture = Fixture::with(3, Vec::new(), Some(Box::new(link.clone())));
     assert_eq!(fixture.join(1, DURABLE), Err(NOT_LEADER));
 
-    kept.0.lock().unwrap().term = Some(7);
-    fixture.names.follow_cluster(&fixture.streams, fixture.now);
+    link.0.lock().unwrap().term = Some(7);
     fixture.join(1, DURABLE).unwrap();
-    assert_eq!(
-        (kept.0.lock().unwrap().positions.len(), fixture.on_disk().len()),
-        (1, 0),
-        "the consumer is saved before the join returns"
-    );
-    fixture.step();
-    fixture.names.respond((1, 1), Response::Done(vec![0]), fixture.now);
-    fixture.now += SAVE_AFTER_NS;
-    fixture.step();
+    assert!(link.0.lock().unwrap().entries.contains_key("durable d") && fixture.on_disk().is_empty());
+    assert_eq!(fixture.step(), 2);
+    fixture.done((1, 1), &[0]);
+    while fixture.now < 2 * SAVE_AFTER_NS {
+        fixture.wait_for_timer();
+    }
 
     // Another node becomes the leader for a while.
-    kept.0.lock().unwrap().term = None;
-    fixture.now += SAVE_AFTER_NS;
+    link.0.lock().unwrap().term = None;
+    fixture.wait_for_timer();
     assert_eq!(
-        fixture.names.follow_cluster(&fixture.streams, fixture.now),
-        [(1, 1)],
-        "the member must be disconnected"
+        Vec::from_iter(fixture.names.table.evicted.iter().map(|(key, why)| (*key, why.code))),
+        [((1, 1), NOT_LEADER)]
     );
-    assert_eq!(fixture.join(1, DURABLE), Err(NOT_LEADER));
-    kept.0.lock().unwrap().term = Some(9);
-    fixture.now += SAVE_AFTER_NS;
-    fixture.names.follow_cluster(&fixture.streams, fixture.now);
+    assert_eq!((fixture.join(1, DURABLE), fixture.offsets()), (Err(NOT_LEADER), Vec::new()));
+    link.0.lock().unwrap().term = Some(9);
+    fixture.wait_for_timer();
     assert_eq!(fixture.offset(), 1);
-    fixture.names.delete(None, "d", 0).unwrap();
-    assert!(kept.0.lock().unwrap().positions.is_empty());
-}
-
-/// A leader whose first periodic save does not reach a majority.
-struct CutOffOnce(Kept, std::cell::Cell<bool>);
-
-impl SharedPositions for CutOffOnce {
-    fn identity(&self) -> Option<String> {
-        self.0.identity()
-    }
-
-    fn term(&self) -> Option<u64> {
-        self.0.term()
-    }
-
-    fn load(&self) -> Option<(u64, Positions)> {
-        self.0.load()
-    }
-
-    fn save(&self, term: u64, changed: Positions) -> std::io::Result<()> {
-        self.0.save(term, changed)
-    }
-
-    fn begin_save(&self, term: u64, changed: Positions) -> std::io::Result<Saving> {
-        if self.1.replace(true) {
-            return self.0.begin_save(term, changed);
-        }
-        Ok(Box::new(|timeout| {
-            assert!(timeout.is_zero(), "the delivery thread must not block on the cluster");
-            Err(std::io::Error::other("timed out waiting for a majority of the nodes"))
-        }))
-    }
+    fixture.delete(None, "d").unwrap();
+    assert!(link.0.lock().unwrap().entries.is_empty());
 }
 
 #[test]
-fn an_unconfirmed_save_does_not_block_and_is_retried() {
-    let mut fixture = Fixture::new(3, Vec::new());
-    let kept = Kept::default();
-    kept.0.lock().unwrap().term = Some(7);
-    fixture.streams = Streams::default().with_replicated(Some((fixture.log.view(), Vec::new())));
-    fixture.names.cluster = Some(Cluster::new(Box::new(CutOffOnce(kept.clone(), false.into()))));
-    fixture.names.follow_cluster(&fixture.streams, fixture.now);
+fn a_new_name_waits_for_a_majority_and_a_failed_save_is_repeated() {
+    let link = Link::default();
+    *link.0.lock().unwrap() = Log { term: Some(7), lacks_quorum: true, ..Log::default() };
+    let mut fixture = Fixture::with(3, Vec::new(), Some(Box::new(link.clone())));
+    assert_eq!(fixture.join(1, DURABLE), Err("waiting"));
+
+    let done = link.0.lock().unwrap().waiting.take().unwrap();
+    link.0.lock().unwrap().lacks_quorum = false;
+    done(Err("the cluster's log is overloaded".into()));
+    (0..3).for_each(|_| _ = fixture.wait_for_timer());
+    assert!(link.0.lock().unwrap().entries.contains_key("durable d"));
     fixture.join(1, DURABLE).unwrap();
-    fixture.step();
-    fixture.names.respond((1, 1), Response::Done(vec![0]), fixture.now);
-    let first = kept.load();
-    let seen = [SAVE_AFTER_NS, SAVE_AFTER_NS, SAVE_RETRY_NS, SAVE_AFTER_NS].map(|pause| {
-        fixture.now += pause;
-        fixture.step();
-        (kept.load() != first, fixture.names.is_failing)
-    });
-    assert_eq!(seen, [(false, false), (false, true), (true, true), (true, false)]);
+    assert_eq!(fixture.step(), 2);
 }

@@ -27,8 +27,8 @@ const SUB: u32 = 0;
 
 /// Describes which events to receive, and where to start.
 ///
-/// By default, and always without an event log, a subscription receives only the events that complete after it was
-/// created.
+/// By default, a new durable subscription or group starts at the oldest record in the event log. Any other subscription
+/// receives only the events that complete after it was created.
 #[derive(Clone, Debug)]
 pub struct Subscription {
     filter: String,
@@ -61,6 +61,11 @@ impl Subscription {
     /// Starts at the oldest record in the event log.
     pub fn from_earliest(self) -> Self {
         self.with("start", "earliest")
+    }
+
+    /// Starts with the events that complete from now on.
+    pub fn from_now(self) -> Self {
+        self.with("start", "live")
     }
 
     /// Starts at the last matching record in the event log.

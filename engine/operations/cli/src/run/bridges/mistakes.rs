@@ -63,7 +63,7 @@ pub(crate) fn backlog_warning(
     Some(format!("bridge {}: it is removed, and its target may lack the events from {place} on", old.plan.name))
 }
 
-/// Warns about the edits that need a boundary, which replicated events lack because the nodes change one at a time.
+/// Warns about the edits that one boundary does not cover, because the nodes change one at a time.
 fn replicated_edits(previous: &Roster, roster: &Roster, replicated: &[TopicFilter]) -> Vec<String> {
     let is_replicated = |filter: &TopicFilter| replicated.iter().any(|topics| topics.intersection(filter).is_some());
     let is_split_or_merge = !roster.without(previous).is_empty() || !previous.without(roster).is_empty();
@@ -72,19 +72,16 @@ fn replicated_edits(previous: &Roster, roster: &Roster, replicated: &[TopicFilte
         let name = &entry.plan.name;
         let old = before.topics()?;
         let new = entry.topics()?;
-        // An older version has not saved the condition.
-        let has_new_condition = before.selection != Default::default() && before.condition != entry.condition;
         if !new.covers(&old) && !old.covers(&new) && (is_replicated(&old) || is_replicated(&new)) {
             return Some(format!(
                 "bridge {name}: filter: only the leader's filter applies to replicated events, so while the nodes' \
                  files differ, those of `{old}` or `{new}` are skipped; to rename topics, first widen it on all nodes"
             ));
         }
-        (is_replicated(&old) && (has_new_condition || (is_split_or_merge && old != new))).then(|| {
+        (is_replicated(&old) && is_split_or_merge && old != new).then(|| {
             format!(
-                "bridge {name}: replicated events have no boundary, so this edit also applies to undelivered ones, \
-                 and a split or merge can skip or repeat some; let the bridge catch up first, and reload the nodes \
-                 instead of restarting them"
+                "bridge {name}: a split or merge can skip or repeat replicated events if the leader changes meanwhile; \
+                 reload the nodes instead of restarting them"
             )
         })
     };

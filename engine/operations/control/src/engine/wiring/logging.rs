@@ -24,7 +24,7 @@ use eventstream_storage::{
     LogReaders, LogWriter, LogWriterSpec, Queues, ReplaySource, Replays, Spool, StorageError, Streams,
     consumer_letters, disk, feed, letter_control,
 };
-use eventstream_subscribe::durable::{Saved, Store};
+use eventstream_subscribe::durable::Store;
 
 use super::acks::LetterAcks;
 use super::dead_letters::omit_payloads;
@@ -171,7 +171,7 @@ impl Logging {
     }
 
     /// Opens the saved positions of durable subscriptions.
-    pub fn saved_positions(&self) -> Result<(Store, Vec<Saved>), EngineError> {
+    pub fn saved_positions(&self) -> Result<Store, EngineError> {
         let path = self.directory.subscriptions();
         Ok(Store::open(self.disk.clone(), &path, Some(self.directory.clone()))?)
     }

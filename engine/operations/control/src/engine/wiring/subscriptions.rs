@@ -10,8 +10,8 @@ use eventstream_replication::NodeLink;
 use eventstream_search::Searches;
 use eventstream_storage::{LogReaders, is_logged};
 use eventstream_subscribe::{
-    DeliveryAgent, DeliveryLimits, DeliverySpec, DurableSpec, Interest, LiveConsumer, LiveProducer, Message,
-    SharedPositions, Streams, SubscriptionLink, live_link,
+    ClusterLink, DeliveryAgent, DeliveryLimits, DeliverySpec, DurableSpec, Interest, LiveConsumer, LiveProducer,
+    Message, Streams, SubscriptionLink, live_link,
 };
 
 use super::cluster::Clustering;
@@ -55,19 +55,25 @@ impl Subscribing {
         let (waker, streams) = (&context.delivery_runner.waker, streams(context, log.as_deref(), clustering));
         let writer = context.log_runner.waker.clone();
         let readers = log.is_some().then(|| LogReaders::new(waker.clone(), writer, context.follower_count.clone()));
+        let restart = context.run.is_restart.then(|| assembly.observers.spools.control.clone());
         let mut durable = DurableSpec {
             names_max: context.config.subscriptions.names as usize,
-            cluster: clustering.map(|clustering| Box::new(clustering.node.clone()) as Box<dyn SharedPositions>),
-            ..DurableSpec::default()
+            cluster: clustering.map(|clustering| Box::new(clustering.node.clone()) as Box<dyn ClusterLink>),
+            waker: waker.clone(),
+            is_confirmed: Box::new(move || restart.as_ref().is_none_or(|restart| restart.is_serving())),
+            store: None,
+            letters: None,
         };
         if let Some(log) = log {
-            let ((store, saved), letters) = (log.saved_positions()?, log.consumer_letters(waker.clone()));
+            let store = log.saved_positions()?;
+            let letters = log.consumer_letters(waker.clone());
             let (name, depth) = (format!("{SUBSCRIBERS} -> {DEAD_LETTER}"), letters.depth());
             // This queue is not on the data path, so its depth must not trigger load shedding.
             assembly
                 .observers
                 .queue(Edge::DeadLetter, name, u64::MAX, move || [depth.load(Ordering::Acquire); 2].into());
-            (durable.store, durable.saved, durable.letters) = (Some(store), saved, Some(letters));
+            durable.store = Some(store);
+            durable.letters = Some(letters);
         }
         let interest = Arc::new(Interest::new(context.run.hash_seed));
         Ok(Self { requests, interest, ends: Vec::new(), streams, durable, readers })
@@ -91,7 +97,7 @@ impl Subscribing {
     ) -> Result<RunnerHandle, EngineError> {
         let Self { requests, interest, ends, streams, durable, readers } = self;
         let config = &context.config.subscriptions;
-        let sender = DeliveryAgent::new(DeliverySpec {
+        let spec = DeliverySpec {
             name: SUBSCRIBERS.into(),
             requests,
             outlets: ends,
@@ -103,15 +109,15 @@ impl Subscribing {
                 backlog_bytes: config.backlog_bytes as usize,
                 all_backlogs_bytes: context.config.all_backlogs_bytes().map(|bytes| bytes as usize),
             },
-            kept: durable,
             readers,
             clock: context.run.clock.clone(),
-        })
-        .map_err(EngineError)?
-        .with_close_timeout_of(link)
-        .with_realtime_topics(context.config.storage.directory.as_ref().map(|_| context.topics.has_realtime()))
-        .spinning(context.run.plan.has_spinning_delivery())
-        .with_searches(searches, context.delivery_runner.waker.clone());
+        };
+        let sender = DeliveryAgent::new(spec, durable)
+            .map_err(EngineError)?
+            .with_close_timeout_of(link)
+            .with_realtime_topics(context.config.storage.directory.as_ref().map(|_| context.topics.has_realtime()))
+            .spinning(context.run.plan.has_spinning_delivery())
+            .with_searches(searches, context.delivery_runner.waker.clone());
         assembly.observers.blocks.push(sender.counters().block());
         assembly.observers.waiting.push(sender.waiting_gauge());
         context.delivery_runner.spawn(context, vec![Box::new(sender)])

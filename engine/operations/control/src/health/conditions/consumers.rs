@@ -108,9 +108,10 @@ pub(super) const CONDITIONS: &[Condition] = &[
         alert: Alert::AfterMinutes(1),
         detect: |all, out| {
             for (name, BridgeReport { recently_excluded, .. }) in bridges(all, |it| it.recently_excluded > 0) {
-                let count =
-                    format!("At the edit, {recently_excluded} waiting replicated events matched only the old filter");
-                out.add(name, count + ", counted before `where`. They stay in the log, like any later ones.");
+                let count = format!(
+                    "{recently_excluded} waiting events matched only the old filter, which its user may not read"
+                );
+                out.add(name, count + ", counted before `where`. They stay in the log.");
             }
         },
         ..WARNING

@@ -1,152 +1,161 @@
+use eventstream_names::{Line, Run, SavedPosition};
 use eventstream_storage::backup::back_up;
 use eventstream_storage::directory::Owner;
 use eventstream_storage::disk::{FaultyDisk, RealDisk, power_cut};
 
+use super::super::tests::{position, saved};
 use super::*;
 
-fn saved(name: &str, next: u64) -> Saved {
-    Saved {
-        kind: NameKind::Group,
-        name: name.into(),
-        filter: "a/#".into(),
-        payload_filter: None,
-        classes: [false, true, true],
-        stream: "default".into(),
-        by_topic: true,
-        epoch: 3,
-        next,
-        moved_ns: 0,
-        suspects: vec![1],
-        delayed: vec![(1, 1_800_000_000_000)],
-        undone: vec![(1, 2), (5, 0)],
-    }
+fn open(directory: &Path) -> Store {
+    Store::open(Arc::new(RealDisk), directory, None).unwrap()
 }
 
-fn lines(all: &[Saved]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    all.iter().for_each(|one| encode(&mut bytes, one));
-    bytes
+/// Returns a batch with names whose record 1 is open, and that read next at the given offsets.
+fn batch(names: &[(&str, u64)]) -> Batch {
+    let names = names.iter().map(|(name, next)| saved(name, position(3, *next, &[(1, 2)]))).collect();
+    Batch { names, ..Batch::default() }
+}
+
+fn offsets(contents: &Contents) -> Vec<(&str, u64)> {
+    contents.names.values().map(|saved| (&*saved.record.name, saved.cursors[0].position.next)).collect()
+}
+
+fn parse(bytes: &[u8]) -> (Contents, bool) {
+    Contents::load(|name| Ok((name == FILE).then(|| bytes.to_vec()))).unwrap()
 }
 
 #[test]
-fn a_corrupt_line_loses_only_one_position() {
+fn a_corrupt_line_loses_only_one_name() {
     let scratch = tempfile::tempdir().unwrap();
-    let directory = scratch.path().join("names");
-    let open = || Store::open(Arc::new(RealDisk), &directory, None).unwrap();
-    let (store, none) = open();
-    assert_eq!(none, []);
-    let all = [saved("one", 9), saved("two", 10), saved("three", 11)];
-    store.write(3, [&lines(&all)[..]]).unwrap();
-    assert_eq!(open().1, all);
-    let path = directory.join(FILE);
+    let all = [("a", 9), ("b", 10), ("c", 11)];
+    open(scratch.path()).save(batch(&all)).unwrap();
+    let path = scratch.path().join(FILE);
     let whole = std::fs::read(&path).unwrap();
     for at in 0..whole.len() {
         let mut bytes = whole.clone();
         bytes[at] ^= 1;
         let (kept, is_intact) = parse(&bytes);
-        assert!(!is_intact && !kept.is_empty(), "byte {at}: {kept:?}");
-        assert!(kept.iter().all(|one| all.contains(one)), "byte {at}: {kept:?}");
+        assert!(!is_intact && !kept.names.is_empty(), "byte {at}");
+        assert!(offsets(&kept).iter().all(|one| all.contains(one)), "byte {at}");
         assert!(!parse(&whole[..at]).1, "cut at {at}");
     }
     let mut bytes = whole.clone();
-    let last = bytes.len() - 5;
-    bytes[last] ^= 1;
+    bytes[whole.len() - 5] ^= 1;
     std::fs::write(&path, &bytes).unwrap();
-    assert_eq!(open().1, all[..2]);
-    assert_eq!(std::fs::read(directory.join("damaged-1")).unwrap(), bytes);
-    // The previous open repaired the file.
-    assert_eq!(open().1, all[..2]);
+    assert_eq!(offsets(open(scratch.path()).contents()), all[..2]);
+    assert_eq!(std::fs::read(scratch.path().join("damaged-1")).unwrap(), bytes);
+    assert!(parse(&std::fs::read(&path).unwrap()).1, "the file was repaired");
 }
 
 #[test]
-fn a_filter_is_stored_apart_from_its_position() {
+fn a_torn_save_is_no_corruption_and_no_change_builds_on_a_lost_one() {
     let scratch = tempfile::tempdir().unwrap();
-    let open = || Store::open(Arc::new(RealDisk), scratch.path(), None).unwrap();
-    let (mut store, filtered) = (open().0, [Saved { payload_filter: Some("n > 1".into()), ..saved("a", 9) }]);
-    assert_eq!(lines(&filtered), lines(&[saved("a", 9)]), "older versions must be able to read the position");
-    store.set_filter(NameKind::Group, "a", Some("n > 1")).unwrap();
-    store.add(&filtered[0]).unwrap();
-    assert_eq!(open().1, filtered);
-    open().0.set_filter(NameKind::Group, "a", None).unwrap();
-    assert_eq!(open().1, [saved("a", 9)]);
-}
-
-#[test]
-fn a_backup_follows_a_consumer_that_is_created_again_without_its_filter_and_owner() {
-    let (scratch, disk) = (tempfile::tempdir().unwrap(), Arc::new(RealDisk) as Arc<dyn Disk>);
-    let source = DataDirectory::lock_or_make(&scratch.path().join("data"), Owner::this("test", "")).unwrap();
-    let mut store = Store::open(disk.clone(), &source.subscriptions(), None).unwrap().0;
-    store.add(&saved("a", 9)).unwrap();
-    for (filter, owner) in [(Some("n > 1"), Some(("owner group a".to_owned(), "user"))), (None, None)] {
-        store.set_filter(NameKind::Group, "a", filter).unwrap();
-        store.write_owners(owner.into_iter()).unwrap();
-        assert_eq!(back_up(&disk, &source, &scratch.path().join("backup"), &|_| {}).unwrap().corruption, [""; 0]);
+    let mut store = open(scratch.path());
+    let path = scratch.path().join(FILE);
+    let ends = [9, 20, 30].map(|next| {
+        store.save(batch(&[("a", next)])).unwrap();
+        path.metadata().unwrap().len() as usize
+    });
+    let mut bytes = std::fs::read(&path).unwrap();
+    for torn in ends[1]..ends[2] - 1 {
+        let (kept, is_intact) = parse(&bytes[..torn]);
+        assert_eq!((offsets(&kept), is_intact), (vec![("a", 20)], true), "cut at {torn}");
     }
+    bytes[ends[0] + 20] ^= 1;
+    let (kept, is_intact) = parse(&bytes);
+    assert_eq!((offsets(&kept), is_intact), (vec![("a", 9)], false));
 }
 
 #[test]
-fn added_names_are_kept_until_a_write_replaces_them() {
+fn a_save_costs_what_has_changed_and_the_file_stays_bounded() {
     let scratch = tempfile::tempdir().unwrap();
-    let directory = scratch.path().join("names");
-    let open = || Store::open(Arc::new(RealDisk), &directory, None).unwrap();
-    let (store, all) = (open().0, [saved("a", 9), saved("b", 10), saved("c", 11)]);
-    all[..2].iter().for_each(|one| store.add(one).unwrap());
-    let whole = std::fs::read(directory.join(ADDED)).unwrap();
-    for torn in whole.len() / 2..whole.len() - 1 {
-        let mut kept = Vec::new();
-        assert_eq!((merge_added(&mut kept, &whole[..torn]), &kept[..]), (0, &all[..1]), "cut at {torn}");
+    let length = || scratch.path().join(FILE).metadata().unwrap().len();
+    let mut store = open(scratch.path());
+    let retry = |offset| (offset, Run { retry_ms: 1_800_000_000_000 + offset, ..Run::single(2) });
+    let mut position = SavedPosition { open: (0..2000).map(retry).collect(), ..SavedPosition::at(1, 2000) };
+    let mut save = |position: &SavedPosition| {
+        store.save(Batch { names: vec![saved("a", position.clone())], ..Batch::default() }).unwrap()
+    };
+    save(&position);
+    let whole_bytes = length();
+    save(&position);
+    assert_eq!(length(), whole_bytes);
+    position.open.pop_first();
+    save(&position);
+    assert!(length() - whole_bytes < 100);
+    for round in 0..20 {
+        position.open.values_mut().skip(round).step_by(4).for_each(|run| run.attempt += 1);
+        save(&position);
+        assert!(length() <= 2 * whole_bytes + APPENDED_BYTES_MIN);
     }
-    std::fs::write(directory.join(ADDED), &whole[..whole.len() - 9]).unwrap();
-    store.add(&all[2]).unwrap();
-    assert_eq!(open().1, [saved("a", 9), saved("c", 11)]);
-
-    let moved = [saved("a", 20)];
-    store.write(1, [&lines(&moved)[..]]).unwrap();
-    assert_eq!(open().1, moved, "a deleted consumer reappeared");
-    // Simulate a crash before the `added` file was removed.
-    std::fs::write(directory.join(ADDED), &whole).unwrap();
-    assert_eq!(open().1, [saved("a", 20), saved("b", 10)]);
+    assert_eq!(open(scratch.path()).contents().names.values().next().unwrap().cursors[0].position, position);
 }
 
 #[test]
-fn a_power_cut_keeps_names_that_were_added_and_none_that_was_deleted() {
+fn a_power_cut_keeps_the_names_that_were_saved_and_none_that_was_deleted() {
     for seed in 0..20 {
         let scratch = tempfile::tempdir().unwrap();
-        let root = scratch.path();
-        let (journal, directory) = (root.join("journal"), root.join("names"));
-        let (store, _) = Store::open(Arc::new(FaultyDisk::new(&journal).unwrap()), &directory, None).unwrap();
-        let all = [saved("a", 9), saved("b", 10)];
-        [&all[0], &saved("deleted", 9)].into_iter().for_each(|one| store.add(one).unwrap());
-        store.write(1, [&lines(&all[..1])[..]]).unwrap();
-        let count = 1 + seed as usize % 2;
-        all[1..count].iter().for_each(|one| store.add(one).unwrap());
+        let journal = scratch.path().join("journal");
+        let directory = scratch.path().join("names");
+        let mut store = Store::open(Arc::new(FaultyDisk::new(&journal).unwrap()), &directory, None).unwrap();
+        store.save(batch(&[("a", 9), ("deleted", 9)])).unwrap();
+        store
+            .save(Batch { deleted: vec![(NameKind::Durable, "deleted".into())], ..batch(&[("a", 12), ("b", 10)]) })
+            .unwrap();
         power_cut(&journal, &directory, seed).unwrap();
-        assert_eq!(Store::open(Arc::new(RealDisk), &directory, None).unwrap().1, all[..count], "seed {seed}");
+        assert_eq!(offsets(open(&directory).contents()), [("a", 12), ("b", 10)], "seed {seed}");
     }
 }
 
 #[test]
-fn a_failed_write_leaves_the_old_file() {
+fn the_save_after_a_failed_one_replaces_the_file() {
     let scratch = tempfile::tempdir().unwrap();
-    let directory = scratch.path();
-    let disk = Arc::new(FaultyDisk::new(&directory.join("journal")).unwrap());
-    let (store, _) = Store::open(disk.clone(), directory, None).unwrap();
-    let (old, new) = ([saved("old", 9)], [saved("new", 9)]);
-    store.write(1, [&lines(&old)[..]]).unwrap();
+    let disk = Arc::new(FaultyDisk::new(&scratch.path().join("journal")).unwrap());
+    let mut store = Store::open(disk.clone(), scratch.path(), None).unwrap();
+    store.save(batch(&[("a", 9)])).unwrap();
     disk.faults().fail_syncs(1);
-    assert!(store.write(1, [&lines(&new)[..]]).is_err());
-    assert_eq!(Store::open(Arc::new(RealDisk), directory, None).unwrap().1, old);
-    store.write(1, [&lines(&new)[..]]).unwrap();
-    assert_eq!(Store::open(Arc::new(RealDisk), directory, None).unwrap().1, new);
+    assert!(store.save(batch(&[("b", 9)])).is_err());
+    store.save(Batch::default()).unwrap();
+    let bytes = std::fs::read(scratch.path().join(FILE)).unwrap();
+    assert_eq!(positions_head(&bytes).unwrap().line_count, 2);
+    assert_eq!(offsets(&parse(&bytes).0), [("a", 9), ("b", 9)]);
 }
 
 #[test]
-fn both_encoders_write_the_same_line() {
-    let all = [(0, 1), (9, 1), (10, 1), (12, 1), (13, 255), (14, 0), (3, 1), (u64::MAX, 255)];
-    for undone in (0..=all.len()).map(|count| all[..count].to_vec()) {
-        let [mut expected, mut found] = [Vec::new(), Vec::new()];
-        encode_with(&mut found, &Saved { undone: Vec::new(), ..saved("a", 7) }, undone.iter().copied());
-        encode(&mut expected, &Saved { undone, ..saved("a", 7) });
-        assert_eq!(String::from_utf8(found), String::from_utf8(expected));
+fn the_five_files_of_format_1_become_one_also_in_a_backup() {
+    let scratch = tempfile::tempdir().unwrap();
+    let source = DataDirectory::lock_or_make(&scratch.path().join("data"), Owner::this("test", "")).unwrap();
+    let directory = source.subscriptions();
+    std::fs::create_dir_all(&directory).unwrap();
+    let line = |name, next| {
+        let definition = saved(name, SavedPosition::default()).record.definition;
+        checked_line::encode(&Line::new(NameKind::Durable, name, "default", &definition, &position(3, next, &[(1, 2)])))
+    };
+    for (file, text) in [
+        ("positions", checked_line::encode(&PositionsHead { format: 1, line_count: 1 }) + &line("a", 20)),
+        ("added", line("a", 9) + &line("b", 10)),
+        ("owners", checked_line::encode(&("owner durable a", "shop")) + "\n"),
+        ("filters", checked_line::encode(&(("durable", "b"), "n > 1")) + "\n"),
+    ] {
+        std::fs::write(directory.join(file), text).unwrap();
+    }
+    let backup = scratch.path().join("backup");
+    let back_up = || back_up(&(Arc::new(RealDisk) as _), &source, &backup, &|_| {}).unwrap().corruption;
+    assert_eq!(back_up(), [""; 0]);
+
+    open(&directory).write().unwrap();
+    assert_eq!(back_up(), [""; 0]);
+    for directory in [directory, backup.join("subscriptions")] {
+        let store = open(&directory);
+        let [a, b] = &Vec::from_iter(store.contents().names.values())[..] else { panic!("two names") };
+        assert_eq!(
+            (a.record.owner.as_deref(), b.record.definition.payload_filter.as_deref()),
+            (Some("shop"), Some("n > 1"))
+        );
+        assert_eq!(
+            [&a.cursors[0].position, &b.cursors[0].position],
+            [&position(3, 20, &[(1, 2)]), &position(3, 10, &[(1, 2)])]
+        );
+        assert_eq!(std::fs::read_dir(&directory).unwrap().count(), 1);
     }
 }

@@ -18,27 +18,22 @@ fn shared_reader() -> Fixture {
 
 impl Fixture {
     fn awake(&self) -> usize {
-        self.names.schedule.awake.len()
-    }
-
-    fn offsets(&self) -> Vec<u64> {
-        self.names.list(&self.streams).iter().map(|name| name.position.offset).collect()
+        self.names.table.schedule.awake.len()
     }
 }
 
 #[test]
 fn sleeping_consumers_advance_past_unrelated_records() {
     let mut fixture = shared_reader();
+    fixture.wait_for_timer();
     append(&mut fixture.log, "other", 3);
     append(&mut fixture.log, "1", 1);
     append(&mut fixture.log, "other", 3);
     assert_eq!((fixture.step(), fixture.awake()), (1, 0));
     assert_eq!(fixture.offsets(), [7, 3, 7, 7, 7, 7]);
-    fixture.now = fixture.names.due().unwrap();
-    fixture.step();
-    assert!(
-        fixture.on_disk().iter().all(|saved| saved.next == 7 && saved.undone.len() == usize::from(saved.name == "g1"))
-    );
+    fixture.wait_for_timer();
+    let saved = Vec::from_iter(fixture.on_disk().iter().map(|position| position.next));
+    assert_eq!(saved, [0, 7, 0, 0, 0, 0], "idle groups write nothing");
 }
 
 #[test]
@@ -47,7 +42,7 @@ fn a_full_consumer_detaches_and_reattaches() {
     append(&mut fixture.log, "1", 3);
     append(&mut fixture.log, "2", 1);
     assert_eq!((fixture.step(), fixture.step(), fixture.awake()), (3, 0, 0));
-    assert!(fixture.names.respond((1, 1), Response::Done(vec![0, 1]), fixture.now));
+    assert!(fixture.done((1, 1), &[0, 1]));
     assert_eq!((fixture.step(), fixture.step(), fixture.awake()), (1, 0, 0));
     append(&mut fixture.log, "1", 1);
     assert_eq!((fixture.step(), fixture.offsets()), (1, vec![5, 2, 3, 5, 5, 5]));
@@ -59,7 +54,7 @@ fn a_timer_wakes_a_sleeping_group() {
     append(&mut fixture.log, "1", 1);
     assert_eq!((fixture.step(), fixture.awake()), (1, 0));
     fixture.now += SAVE_AFTER_NS;
-    assert_eq!((fixture.step(), fixture.names.due()), (0, Some(ACK_WAIT_NS)));
+    assert_eq!((fixture.step(), fixture.names.due(fixture.now)), (0, Some(ACK_WAIT_NS)));
     fixture.now = ACK_WAIT_NS;
     assert_eq!(fixture.step(), 1, "the record is redelivered");
 }
@@ -80,7 +75,7 @@ fn a_consumer_keeps_its_position_when_its_member_leaves() {
     let mut fixture = shared_reader();
     append(&mut fixture.log, "other", 2);
     fixture.step();
-    fixture.names.leave((1, 1), fixture.now);
+    fixture.names.table.leave((1, 1), true);
     append(&mut fixture.log, "1", 1);
     assert_eq!((fixture.step(), fixture.offsets()), (0, vec![3, 2, 3, 3, 3, 3]));
     fixture.join(1, r#"{"sub":1,"filter":"1","group":"g1"}"#).unwrap();

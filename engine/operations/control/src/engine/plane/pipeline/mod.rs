@@ -11,7 +11,7 @@ use eventstream_core::runtime::State;
 use eventstream_metrics::{Counter, Ledger};
 use eventstream_replication::NodeLink;
 use eventstream_server::tls::TlsThreads;
-use eventstream_subscribe::{NameControl, SharedPositions as _};
+use eventstream_subscribe::{ClusterLink as _, NameControl};
 
 use self::runners::Runners;
 use super::{ControlPlane, Interface};
