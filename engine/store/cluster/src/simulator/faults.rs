@@ -61,6 +61,8 @@ pub struct Profile {
     pub window: u64,
     pub segment_bytes: &'static [u64],
     pub retention_bytes: u64,
+    /// Whether consumer groups read the events.
+    pub has_names: bool,
 }
 
 impl Profile {
@@ -95,6 +97,7 @@ impl Profile {
         window: 400,
         segment_bytes: &[700, 2000, 10_000],
         retention_bytes: 8000,
+        has_names: false,
     };
 
     /// Picks a random subset of about half of the faults, and always at least one fault. A run with every fault enabled

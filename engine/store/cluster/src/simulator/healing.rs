@@ -73,6 +73,7 @@ impl World<'_> {
         };
         self.clients.iter().all(|client| client.is_answered())
             && self.are_feeds_acknowledged()
+            && self.unfinished_record().is_none()
             && self.truth.state.members.values().all(|member| member.votes)
             && self.member_machines().all(|machine| !machine.is_lost && is_equal(machine))
     }
@@ -104,6 +105,7 @@ impl World<'_> {
         let State { tip, members, .. } = &self.truth.state;
         let mut text =
             format!("the last entry is {} of term {}; {waiting} events are unacknowledged", tip.index, tip.term);
+        text.extend(self.unfinished_record());
         members
             .iter()
             .filter(|(_, member)| !member.votes)

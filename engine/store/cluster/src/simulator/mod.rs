@@ -12,6 +12,7 @@
 //! machine   a node with its disk and its clock
 //! clients   senders that retry unacknowledged events
 //! feeds     events buffered at any node, and their admission on the leader
+//! names     consumer groups, with their leases and the leader's registry
 //! world     time, the network and the machines
 //! faults    fault types and their schedule
 //! operator  replaces lost members and changes the membership
@@ -27,6 +28,7 @@ mod feeds;
 mod healing;
 mod log_tests;
 mod machine;
+mod names;
 mod operator;
 pub mod records;
 mod repair;
@@ -64,6 +66,9 @@ pub struct Summary {
     pub members_changed: u64,
     pub disks_lost: u64,
     pub repairs: u64,
+    pub leases: u64,
+    /// Confirmed moves, replays and deletions of names.
+    pub name_changes: u64,
 }
 
 impl std::ops::AddAssign for Summary {
@@ -79,6 +84,8 @@ impl std::ops::AddAssign for Summary {
             members_changed,
             disks_lost,
             repairs,
+            leases,
+            name_changes,
         } = other;
         self.entries += entries;
         self.events_answered += events_answered;
@@ -90,5 +97,7 @@ impl std::ops::AddAssign for Summary {
         self.members_changed += members_changed;
         self.disks_lost += disks_lost;
         self.repairs += repairs;
+        self.leases += leases;
+        self.name_changes += name_changes;
     }
 }

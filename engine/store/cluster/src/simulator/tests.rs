@@ -58,11 +58,16 @@ fn variable(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is not a number")))
 }
 
+/// Returns the general profile, with names for every other seed.
+const fn general(seed: u64) -> Profile {
+    Profile { has_names: seed % 2 == 1, ..GENERAL }
+}
+
 /// Runs the number of simulations given by the `SEEDS` environment variable, or replays the seed in `SEED`.
 #[test]
 fn seeds() {
     if let Some(seed) = variable("SEED") {
-        let summary = run(seed, &GENERAL, true);
+        let summary = run(seed, &general(seed), true);
         println!("{summary:?}");
         summary.unwrap();
         return;
@@ -75,7 +80,7 @@ fn seeds() {
             if seed >= count {
                 return total;
             }
-            match run(seed, &GENERAL, false) {
+            match run(seed, &general(seed), false) {
                 Ok(summary) => total += summary,
                 Err(error) => panic!(
                     "seed {seed} fails: {error}\nTo replay it: SEED={seed} cargo test -p eventstream-cluster --lib simulator::tests::seeds -- --nocapture"
@@ -91,6 +96,7 @@ fn seeds() {
         })
     });
     println!("{count} clusters in {:.1} s: {total:?}", started.elapsed().as_secs_f64());
+    assert!(count < 20 || (total.leases > count && total.name_changes > count), "the names were hardly exercised");
 }
 
 #[test]
@@ -109,7 +115,7 @@ fn nodes_recover_from_corruption_and_lost_entries() {
 #[test]
 fn a_seed_gives_the_same_run_each_time() {
     for seed in 0..20 {
-        assert_eq!(run(seed, &GENERAL, false), run(seed, &GENERAL, false), "seed {seed}");
+        assert_eq!(run(seed, &general(seed), false), run(seed, &general(seed), false), "seed {seed}");
     }
 }
 

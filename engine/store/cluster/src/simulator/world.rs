@@ -9,6 +9,7 @@ use raft::eraftpb::{Message, MessageType};
 use super::clients::{Client, Handled};
 use super::feeds::Feeds;
 use super::machine::Machine;
+use super::names::Names;
 use super::records::TestRecords;
 use super::truth::{Truth, Violation};
 use super::{Fault, Profile, Summary};
@@ -62,6 +63,7 @@ enum Event {
     Forward,
     Fault,
     Operate,
+    Names,
 }
 
 struct Scheduled(u64, u64, Event);
@@ -95,6 +97,7 @@ pub(crate) struct World<'p> {
     pub machines: Vec<Machine>,
     pub clients: Vec<Client>,
     pub feeds: Feeds,
+    pub names: Names,
     pub truth: Truth,
     pub summary: Summary,
     /// Failed links, keyed by sender and receiver.
@@ -128,6 +131,7 @@ impl<'p> World<'p> {
             machines: Vec::new(),
             clients: (0..3).map(|_| Client::default()).collect(),
             feeds: Feeds::default(),
+            names: Names::default(),
             truth: Truth::default(),
             summary: Summary::default(),
             cut: BTreeMap::new(),
@@ -157,6 +161,9 @@ impl<'p> World<'p> {
         this.after(TICK, Event::Feed);
         this.after(TICK, Event::Forward);
         this.after(TICK, Event::Operate);
+        if profile.has_names {
+            this.after(TICK, Event::Names);
+        }
         this
     }
 
@@ -255,6 +262,11 @@ impl<'p> World<'p> {
                 self.after(2 * TICK, Event::Forward);
                 None
             }
+            Event::Names => {
+                self.step_names();
+                self.after(2 * TICK, Event::Names);
+                None
+            }
             Event::Fault => {
                 if !self.is_healed {
                     self.inject_random_fault();
@@ -330,7 +342,7 @@ impl<'p> World<'p> {
 
     /// Returns a random network delay. Most are a fraction of a tick, but some are long enough to reorder many
     /// messages.
-    fn delay(&mut self) -> u64 {
+    pub fn delay(&mut self) -> u64 {
         match self.random.u64(..if self.is_healed { 90 } else { 100 }) {
             99 => 1 + self.random.u64(..40 * TICK),
             95.. => 1 + self.random.u64(..5 * TICK),
