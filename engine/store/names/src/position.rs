@@ -49,7 +49,8 @@ pub struct SavedPosition {
     /// The UNIX time at which an operator last moved the cursor, or 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub moved_ns: u64,
-    /// The unacknowledged records before `next`, by the first offset of each run.
+    /// The unacknowledged records before `next`, by the first offset of each run. Runs are as long as they can be,
+    /// because [`Changes`] apply only if both sides have the same ones.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub open: BTreeMap<u64, Run>,
 }
@@ -119,9 +120,11 @@ impl SavedPosition {
 
     /// Marks a record as unacknowledged.
     pub fn reopen(&mut self, offset: u64) {
-        let is_open = self.open.range(..=offset).next_back().is_some_and(|(first, run)| offset < first + run.count);
-        if offset < self.next && !is_open {
-            self.open.insert(offset, Run::single(1));
+        let before = self.open.range(..=offset).next_back().map(|(first, run)| (*first, *run));
+        if offset < self.next && before.is_none_or(|(first, run)| first + run.count <= offset) {
+            let after = self.open.remove_entry(&(offset + 1));
+            self.open
+                .extend(join_runs([before, Some((offset, Run::single(1))), after].into_iter().flatten().collect()));
         }
     }
 

@@ -113,8 +113,7 @@ impl Record {
 
     /// Stops accepting the reports of all earlier holders.
     fn fence(&mut self, term: u64) {
-        self.position = self.position_with_replays();
-        self.terms.replays.clear();
+        self.terms.replays.drain(..).for_each(|(_, offset)| self.position.reopen(offset));
         self.terms.revision = (term, self.terms.revision.1 + 1);
     }
 
@@ -271,8 +270,8 @@ impl<Caller> Registry<Caller> {
                 self.move_to(kind, &name, to, moved_ns, streams).map(|moved| (self.hurry(), Reply::Moved(moved)))
             }
             Call::Delete { kind, name } => self.delete(kind, &name, now).map(|it| (self.hurry(), Reply::Deleted(it))),
-            Call::Replay(letters) if letters.iter().any(|letter| self.has_many_replays(&letter.name, now)) => {
-                Err("the node that delivers the name has not taken the earlier dead letters".to_owned())
+            Call::Replay(letters) if letters.iter().any(|letter| self.refuses_replays(&letter.name, now)) => {
+                Err("the node that delivers the name takes no dead letters; it is busy, or runs another version".into())
             }
             Call::Replay(letters) => {
                 let outcomes = letters.iter().map(|letter| self.replay(letter, now)).collect();
@@ -327,8 +326,9 @@ impl<Caller> Registry<Caller> {
         Ok(keys.first().map(|key| key.kind))
     }
 
-    fn has_many_replays(&self, name: &str, now: Nanos) -> bool {
-        self.records_of(name).any(|(_, record)| record.terms.replays.len() >= REPLAYS_MAX && record.holder.is_held(now))
+    fn refuses_replays(&self, name: &str, now: Nanos) -> bool {
+        let mut held = self.records_of(name).filter(|(_, record)| record.holder.is_held(now));
+        held.any(|(_, record)| !record.holder.takes_replays || record.terms.replays.len() >= REPLAYS_MAX)
     }
 
     /// Returns whether the name will receive the record.

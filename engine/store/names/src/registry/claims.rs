@@ -163,6 +163,9 @@ impl<Caller> Registry<Caller> {
         let end_offset = answering.streams.end_offset(&key.stream);
         let (counts, decision) = record.holder.decide(node, wish, is_trusted, end_offset, now);
         let has_changed = counts && record.take_report(report, &wish.replayed);
+        if matches!(decision, Decision::Held { .. }) {
+            record.holder.takes_replays = !is_previous_release;
+        }
         let mut answer = Answer::default();
         answer.verdict = match decision {
             Decision::Released => Verdict::Released,

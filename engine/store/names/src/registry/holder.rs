@@ -31,11 +31,13 @@ pub(super) struct Holder {
     rival: Option<(u64, Nanos)>,
     /// The end of the holder's copy of the stream, and when that last grew or was complete.
     copy: (u64, Nanos),
+    /// Whether the holder is known to apply replays. A node of 0.6.0 does not, and its reports would undo them.
+    pub takes_replays: bool,
 }
 
 impl Holder {
     pub const fn free() -> Self {
-        Self { last: Last::None, held_until: 0, rival: None, copy: (0, 0) }
+        Self { last: Last::None, held_until: 0, rival: None, copy: (0, 0), takes_replays: false }
     }
 
     /// Returns the state under a new leader. A node that is delivering gets time to report that. None can be if the
@@ -46,6 +48,7 @@ impl Holder {
             held_until: if is_exclusive { 0 } else { now + CLAIM_NS },
             rival: None,
             copy: (0, now),
+            takes_replays: false,
         }
     }
 

@@ -158,6 +158,18 @@ fn no_holder_undoes_a_replay() {
 }
 
 #[test]
+fn replayed_neighbours_stay_acknowledged() {
+    let mut leader = Leader::new(BTreeMap::new(), 1);
+    let mut node = Node::new(1, &SavedPosition::at(1, 10));
+    node.claim(&mut leader, false, false);
+    ["3", "5", "4"].into_iter().for_each(|offset| _ = leader.call(&REPLAY.replace('3', offset)));
+    node.claim(&mut leader, true, false);
+    (3..6).for_each(|offset| assert!(node.pending.done((0, 0), offset)));
+    node.claim(&mut leader, true, true);
+    assert_eq!(leader.successor().position(), SavedPosition::at(1, 10));
+}
+
+#[test]
 fn a_name_that_is_created_again_inherits_nothing() {
     let mut leader = Leader::new(BTreeMap::new(), 1);
     let mut old = Node::new(1, &SavedPosition::at(1, 10));
@@ -186,4 +198,6 @@ fn a_node_of_the_previous_release_gets_its_lease() {
     }
     assert_eq!(leader.call(start), "1");
     assert!(leader.log.contains_key("group g@s"));
+    leader.registry.handle((), serde_json::from_str(REPLAY).unwrap(), &Stream, leader.now);
+    assert!(leader.registry.take_replies()[0].1.is_err(), "that node would ignore a replay");
 }
