@@ -329,6 +329,33 @@ fn an_edit_keeps_the_replicated_backlog_also_under_the_next_leader() {
 }
 
 #[test]
+fn an_edit_after_a_crash_does_not_widen_the_replicated_backlog() {
+    let dirs = [(); 3].map(|()| DataDir::new());
+    let ports = ports::free_ports::<3>();
+    let start = |filter: &str, port: u16| {
+        let bridges =
+            json!([{"name": "out", "filter": filter, "target": {"http": {"url": format!("http://127.0.0.1:{port}")}}}]);
+        let config = |at: usize| dirs[at].storage("") + &cluster(ports, at, "+/+") + &format!("bridges: {bridges}\n");
+        [0, 1, 2].map(|at| setup(&config(at)).launch()).map(Engine::ready)
+    };
+    let publish = |node: &Engine, topics: [&str; 2]| publish_to(node, topics.map(|it| (it.to_owned(), "{}".into())));
+    let nodes = start("old/+", ports::free_ports::<1>()[0]);
+    publish(&nodes[0], ["new/before", "old/before"]);
+    wait_until("equal logs", || nodes[0].command(&["cluster", "verify"]).output().unwrap().status.success());
+    wait_until("a backlog", || nodes.iter().any(|node| node.status()["bridges"][0]["state"] == "failing"));
+    nodes.into_iter().for_each(Engine::kill);
+
+    let server = Server::new();
+    let nodes = start("+/+", server.port());
+    let server = server.answer(|_| Reply { status: 200, body: String::new() });
+    publish(&nodes[0], ["new/after", "old/after"]);
+    let has = |topic| server.requests().iter().any(|request| request.body.contains(topic));
+    wait_until("the events", || ["old/before", "new/after", "old/after"].into_iter().all(has));
+    assert!(!has("new/before"));
+    nodes.into_iter().for_each(Engine::kill);
+}
+
+#[test]
 fn renaming_a_topic_or_a_bridge_keeps_each_event() {
     let dir = DataDir::new();
     let [port] = ports::free_ports();

@@ -164,6 +164,7 @@ mod tests {
                 leader: Some(2),
                 first: 1,
                 last: 9,
+                next_offset: 0,
                 committed: 9,
                 applied: Tip { index: applied, ..Tip::default() },
                 members: [].into(),

@@ -19,7 +19,8 @@ pub struct NodeLink(Arc<NodeLinkState>);
 
 #[derive(Default)]
 struct NodeLinkState {
-    handle: OnceLock<Handle>,
+    /// The node, and the offset after the last event that its log had at the start.
+    started: OnceLock<(Handle, u64)>,
     maintenance: Arc<Maintenance>,
     /// Whether the cluster had a leader when the forwarding agent last checked.
     has_leader: AtomicBool,
@@ -39,7 +40,8 @@ impl NodeLink {
     pub fn connect(&self, handle: Handle) {
         let gauges = self.0.dead_letters.clone();
         handle.operator().count_dead_letters_with(Box::new(move || Some(gauges.get()?.held())));
-        let _ = self.0.handle.set(handle);
+        let next_offset = handle.status().next_offset;
+        let _ = self.0.started.set((handle, next_offset));
     }
 
     /// Lets other nodes query the number of this node's dead letters.
@@ -48,7 +50,11 @@ impl NodeLink {
     }
 
     pub fn get(&self) -> Option<&Handle> {
-        self.0.handle.get()
+        self.0.started.get().map(|(handle, _)| handle)
+    }
+
+    pub(super) fn first_offset_of_run(&self) -> u64 {
+        self.0.started.get().map_or(0, |(_, offset)| *offset)
     }
 
     pub fn maintenance(&self) -> Arc<Maintenance> {

@@ -37,6 +37,10 @@ impl ClusterLink for NodeLink {
         self.get().map(|handle| handle.status().cluster)
     }
 
+    fn end_at_startup(&self) -> u64 {
+        self.first_offset_of_run()
+    }
+
     fn term(&self) -> Option<u64> {
         let status = self.get()?.status();
         let leads = status.role == Role::Leader && status.failure.is_none() && status.applied.term == status.term;

@@ -32,6 +32,8 @@ pub struct Status {
     pub first: u64,
     /// Index of the last entry in the log.
     pub last: u64,
+    /// The offset after the last event in the log, which may not be committed.
+    pub next_offset: u64,
     /// Index of the last entry known to be committed.
     pub committed: u64,
     /// The log's tip after the last applied entry. Nodes with equal tips have identical logs.
@@ -73,6 +75,7 @@ impl Status {
             leader: node.leader(),
             first: node.log().first(),
             last,
+            next_offset: node.log().tip().next_offset,
             committed: node.committed(),
             applied: node.state().tip,
             members: node.state().members.clone(),
@@ -95,6 +98,7 @@ impl Status {
             leader: None,
             first: 0,
             last: 0,
+            next_offset: 0,
             committed: 0,
             applied: Tip::default(),
             members,

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use eventstream_core::runtime::clock::Nanos;
 use eventstream_names::calls::{Destination, Stamp};
 use eventstream_names::lease::Lease;
 use eventstream_names::pending::PendingDeliveries;
@@ -78,6 +79,8 @@ pub(super) struct Cursor {
     /// Whether the position has changed since it was last passed to the disk or the leader, and its next offset then.
     pub is_dirty: bool,
     pub passed_on_next: u64,
+    /// The time of the last claim at which the cursor had working members, or had changed.
+    pub active_at: Nanos,
     /// The first unacknowledged offset of a local cursor: in the save that is under way, and on disk.
     pub saving_offset: u64,
     pub saved_offset: u64,
@@ -112,6 +115,7 @@ impl Cursor {
             cut: None,
             rejections: HashMap::new(),
             is_dirty: false,
+            active_at: 0,
             passed_on_next: position.next,
             saving_offset: position.first_open(),
             saved_offset: position.first_open(),

@@ -131,8 +131,6 @@ impl SavedLayouts {
 
 pub(crate) struct Layouts {
     saved: LayoutHistory,
-    /// The offset from which each stream may have records of this run.
-    pub(super) starts: Offsets,
     pub(super) is_dirty: bool,
     /// The streams whose plain subscribers have been reported in the log.
     reported: BTreeSet<String>,
@@ -165,9 +163,9 @@ impl Layouts {
         history.iter_mut().for_each(|layout| layout.fit_to(streams));
         let expired_count = history.iter().take_while(|layout| layout.has_expired(streams)).count();
         history.drain(..expired_count.min(history.len().saturating_sub(HISTORY_MIN)));
-        let layout = Layout { routing: streams.routing().clone(), ends: starts.clone(), ..Layout::default() };
+        let layout = Layout { routing: streams.routing().clone(), ends: starts, ..Layout::default() };
         let saved = LayoutHistory { layout, history, tags };
-        let mut this = Self { saved, starts, is_dirty: has_moved || is_guessed, reported: BTreeSet::new() };
+        let mut this = Self { saved, is_dirty: has_moved || is_guessed, reported: BTreeSet::new() };
         let mut names = Vec::from_iter(table.names.iter_mut());
         names.sort_unstable_by_key(|(id, _)| **id);
         for (_, name) in names {

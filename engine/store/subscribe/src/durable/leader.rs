@@ -25,6 +25,8 @@ pub(super) type Registry = registry::Registry<Done<Reply>>;
 pub trait ClusterLink: Send {
     /// Returns the ID of the cluster's log, which is the same on all nodes.
     fn log_id(&self) -> Option<u64>;
+    /// Returns the offset after the last event that this node's copy of the log had when the engine started.
+    fn end_at_startup(&self) -> u64;
     /// Returns the current term if this node is the leader, and has applied everything that earlier leaders committed.
     fn term(&self) -> Option<u64>;
     /// Provides the log's entries, and the term in which this node may change them.
@@ -84,6 +86,10 @@ impl Leader {
 
     pub fn registry_mut(&mut self) -> Option<&mut Registry> {
         if let Role::Leading { registry, .. } = &mut self.role { Some(registry) } else { None }
+    }
+
+    pub fn end_at_startup(&self) -> u64 {
+        self.link.end_at_startup()
     }
 
     pub fn identity(&self) -> Option<String> {

@@ -23,6 +23,8 @@ use crate::reading::Streams;
 const CLAIM_TIMEOUT_NS: Nanos = 1_000_000_000;
 /// Time for which a node that is cut off serves a member that has come for its own events.
 const VISIT_NS: Nanos = 3_000_000_000;
+/// Time for which a node keeps a lease only to store dead letters, if none gets stored. Its disk may have failed.
+const DEAD_LETTERS_NS: Nanos = 2_000_000_000;
 
 /// The request that is under way.
 struct Exchange {
@@ -198,8 +200,12 @@ fn add_claim(
     // Members that hang on the records of another stream have no room for a replicated one.
     let is_late = |it: &Cursor| it.has_members() && it.pending.members().late_count() == it.pending.members().len();
     let is_stalled = user.is_some() && name.cursors.iter().any(is_late);
+    let is_served = user.is_some() && !is_stalled;
     // The next holder would deliver these records again, and then dead-letter them a second time.
-    let is_dead_lettering = (user.is_none() || is_stalled) && cursor.is_held() && cursor.pending.is_dead_lettering();
+    let is_dead_lettering = !is_served
+        && cursor.is_held()
+        && now < cursor.active_at + DEAD_LETTERS_NS
+        && cursor.pending.is_dead_lettering();
     let is_stored = name.is_stored();
     let record = &name.record;
     let mut subject = Subject {
@@ -222,6 +228,9 @@ fn add_claim(
     }
     subject.is_exclusive = !is_stored || record.is_per_log || name.is_replicated(streams);
     let cursor = &mut name.cursors[index];
+    if is_served || subject.has_changed {
+        cursor.active_at = now;
+    }
     let Home::Leased(lease) = &mut cursor.home else { return true };
     if lease.stamp.is_none() && !lease.is_held() {
         cursor.pending.epoch = view.last_epoch();

@@ -260,6 +260,10 @@ impl ClusterLink for Link {
         Some(1)
     }
 
+    fn end_at_startup(&self) -> u64 {
+        0
+    }
+
     fn term(&self) -> Option<u64> {
         self.0.lock().unwrap().term
     }
@@ -317,6 +321,27 @@ fn only_the_leader_serves_a_name_that_has_only_replicated_events() {
     assert_eq!(fixture.offset(), 1);
     fixture.delete(None, "d").unwrap();
     assert!(link.0.lock().unwrap().entries.is_empty());
+}
+
+#[test]
+fn a_dead_letter_that_cannot_be_stored_keeps_a_lease_only_briefly() {
+    let link = Link::default();
+    link.0.lock().unwrap().term = Some(7);
+    let mut fixture = Fixture::with(3, Vec::new(), Some(Box::new(link)));
+    let (letters, _stalled_writer) =
+        eventstream_storage::consumer_letters(Waker::new().unwrap(), Waker::new().unwrap());
+    fixture.names.replays.letters = Some(letters);
+    fixture.join(1, DURABLE).unwrap();
+    fixture.step();
+    fixture.names.table.respond((1, 1), Response::Reject { offset: 0, reason: String::new() }, fixture.now);
+    fixture.names.table.leave((1, 1), false);
+    for (seconds, is_held) in [(1, true), (3, false)] {
+        while fixture.now < seconds * 1_000_000_000 {
+            fixture.wait_for_timer();
+        }
+        assert_eq!(fixture.names.table.names.values().any(|name| name.cursors[0].is_held()), is_held, "{seconds} s");
+    }
+    assert_eq!(fixture.offset(), 0);
 }
 
 #[test]
