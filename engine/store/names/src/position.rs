@@ -66,6 +66,12 @@ pub struct Changes {
     pub opened: Vec<(u64, Run)>,
 }
 
+impl Changes {
+    pub fn opened_offsets(&self) -> impl Iterator<Item = u64> {
+        self.opened.iter().flat_map(|(first, run)| *first..first + run.count)
+    }
+}
+
 /// Joins runs that follow each other and have the same state.
 pub(crate) fn join_runs(mut runs: Vec<(u64, Run)>) -> BTreeMap<u64, Run> {
     runs.sort_by_key(|(first, _)| *first);

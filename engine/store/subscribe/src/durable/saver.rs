@@ -196,9 +196,8 @@ impl Names {
             saver.due = Some(now + CONFIRMATION_POLL_NS);
             return;
         }
-        let is_requested = std::mem::take(&mut saver.is_requested);
-        let batch = self.take_batch(streams);
-        if is_requested || !batch.is_empty() {
+        let batch = Batch { is_awaited: std::mem::take(&mut saver.is_requested), ..self.take_batch(streams) };
+        if batch.is_awaited || !batch.is_empty() {
             self.saver.submit(batch);
         }
     }

@@ -11,6 +11,8 @@
 //! - **Thread**: the [saver's](super::saver), which blocks on the disk. Each save needs one `fdatasync`.
 //! - **Invariant**: after a crash, the file has the state of some earlier save. A record that it lists as unacknowledged
 //!   may have been acknowledged since, and is redelivered. It never lists a record as acknowledged that was not.
+//!
+//! A name whose line is corrupt starts over. Lines whose loss would skip records instead are written twice.
 
 mod format_1;
 
@@ -57,6 +59,8 @@ pub(super) struct Batch {
     pub names: Vec<SavedName>,
     pub layouts: Option<LayoutHistory>,
     pub timelines: Option<Timelines>,
+    /// Whether a request is confirmed once this is saved, such as a move or a replay.
+    pub is_awaited: bool,
 }
 
 impl Batch {
@@ -92,20 +96,23 @@ impl Contents {
         let mut this = Self::default();
         let mut has_all_changes = true;
         for line in entries {
-            // Changes that build on a lost line would skip the records that it has opened.
             has_all_changes &= line.is_some();
-            let usable = line.into_iter().flatten().filter(|it| has_all_changes || !matches!(it, Entry::Cursor(..)));
-            usable.for_each(|entry| this.apply(entry));
+            line.into_iter().flatten().for_each(|entry| this.apply(entry, has_all_changes));
         }
         Ok((this, is_intact))
     }
 
-    fn apply(&mut self, entry: Entry) {
+    fn apply(&mut self, entry: Entry, has_all_changes: bool) {
         match entry {
             Entry::Name(saved) => _ = self.names.insert((saved.record.kind, saved.record.name.clone()), saved),
             Entry::Cursor(kind, name, index, changes) => {
                 let cursor = self.names.get_mut(&(kind, name)).and_then(|saved| saved.cursors.get_mut(index));
-                cursor.into_iter().for_each(|cursor| cursor.position.apply(&changes));
+                match cursor {
+                    Some(cursor) if has_all_changes => cursor.position.apply(&changes),
+                    // Advancing would skip the records that a lost line has opened.
+                    Some(cursor) => changes.opened_offsets().for_each(|offset| cursor.position.reopen(offset)),
+                    None => {}
+                }
             }
             Entry::Deleted(kind, name) => _ = self.names.remove(&(kind, name)),
             Entry::Layouts(layouts) => self.layouts = Some(layouts),
@@ -201,10 +208,10 @@ impl Store {
     }
 
     /// Takes over the changes of a batch, without writing them.
-    pub(super) fn apply(&mut self, Batch { deleted, names, layouts, timelines }: Batch) {
+    pub(super) fn apply(&mut self, Batch { deleted, names, layouts, timelines, .. }: Batch) {
         let mut record = |contents: &mut Contents, entry: Entry| {
             self.unwritten.push(entry.clone());
-            contents.apply(entry);
+            contents.apply(entry, true);
         };
         deleted.into_iter().for_each(|(kind, name)| record(&mut self.contents, Entry::Deleted(kind, name)));
         for saved in names {
@@ -218,8 +225,9 @@ impl Store {
     /// Durably saves a batch, and the log's runs if they need it. After an error, the next save includes this batch.
     pub(super) fn save(&mut self, batch: Batch) -> Result<(), String> {
         self.runs().iter().for_each(|runs| runs.save_if_due());
+        let copy_count = 1 + usize::from(batch.is_awaited);
         self.apply(batch);
-        if self.unwritten.is_empty() { Ok(()) } else { self.write().map_err(|error| error.to_string()) }
+        if self.unwritten.is_empty() { Ok(()) } else { self.append(copy_count).map_err(|error| error.to_string()) }
     }
 
     /// Saves the last batch, and leaves only whole records in the file, so that any later change to it is noticed.
@@ -234,7 +242,11 @@ impl Store {
     }
 
     pub(super) fn write(&mut self) -> Result<(), StorageError> {
-        let line = checked_line::encode(&self.unwritten);
+        self.append(1)
+    }
+
+    fn append(&mut self, copy_count: usize) -> Result<(), StorageError> {
+        let line = checked_line::encode(&self.unwritten).repeat(copy_count);
         let is_short =
             |(length, whole_bytes): &(u64, u64)| length + line.len() as u64 <= 2 * whole_bytes + APPENDED_BYTES_MIN;
         let path = self.directory.join(FILE);
@@ -261,7 +273,7 @@ impl Store {
     /// Replaces the file atomically and durably.
     fn replace(&mut self) -> Result<(), StorageError> {
         let Contents { names, layouts, timelines } = &self.contents;
-        let timelines = (!timelines.is_empty()).then(|| Entry::Timelines(timelines.clone()));
+        let timelines = vec![Entry::Timelines(timelines.clone()); if timelines.is_empty() { 0 } else { 2 }];
         let others = Vec::from_iter(layouts.clone().map(Entry::Layouts).into_iter().chain(timelines));
         let mut bytes = checked_line::encode(&PositionsHead { format: FORMAT, line_count: names.len() + others.len() })
             .into_bytes();

@@ -67,6 +67,29 @@ fn a_torn_save_is_no_corruption_and_no_change_builds_on_a_lost_one() {
 }
 
 #[test]
+fn no_corrupt_line_undoes_a_replay() {
+    let scratch = tempfile::tempdir().unwrap();
+    let mut store = open(scratch.path());
+    let path = scratch.path().join(FILE);
+    store.save(batch(&[("a", 9)])).unwrap();
+    let start = path.metadata().unwrap().len() as usize;
+    store.save(batch(&[("b", 9)])).unwrap();
+    store
+        .save(Batch {
+            names: vec![saved("a", position(3, 9, &[(0, 1), (1, 2)]))],
+            is_awaited: true,
+            ..Batch::default()
+        })
+        .unwrap();
+    let whole = std::fs::read(&path).unwrap();
+    for at in (start..whole.len()).filter(|at| whole[*at] != b'\n') {
+        let mut bytes = whole.clone();
+        bytes[at] ^= 1;
+        assert_eq!(parse(&bytes).0.names.values().next().unwrap().cursors[0].position.first_open(), 0, "byte {at}");
+    }
+}
+
+#[test]
 fn a_save_costs_what_has_changed_and_the_file_stays_bounded() {
     let scratch = tempfile::tempdir().unwrap();
     let length = || scratch.path().join(FILE).metadata().unwrap().len();
