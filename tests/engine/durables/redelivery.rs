@@ -170,6 +170,31 @@ fn an_event_that_is_passed_over_times_out_while_another_stream_is_busy() {
 }
 
 #[test]
+fn a_replay_fails_and_keeps_its_dead_letter_while_positions_cannot_be_saved() {
+    let dir = DataDir::new();
+    let engine = start(&dir, "");
+    let mut member = join(&engine, "billing");
+    publish(&engine, "a", &[b"order"]);
+    member.event();
+    member.ask("$esc/reject", r#"{"sub": 1, "offset": 0}"#);
+    let is_passed = || engine.ask(&["subscriptions", "list", "--json"]).contains("\"lag\": 0");
+    engine.wait_until("the dead letter", |_| is_passed());
+    member.unsubscribe(1);
+    let positions = dir.path().join("subscriptions/positions");
+    std::fs::remove_file(&positions).unwrap();
+    std::fs::create_dir(&positions).unwrap();
+    let replay = || engine.command(&["dlq", "replay"]).output().unwrap().status.code();
+    assert_eq!((replay(), count(&engine.status(), "/dlq/held")), (Some(1), 1));
+
+    std::fs::remove_dir(&positions).unwrap();
+    engine.wait_until("a replay", |_| replay() == Some(0));
+    let mut member = join(&engine, "billing");
+    assert_eq!(member.take(1, 1)[0].payload, b"order");
+    assert!(member.is_silent(Duration::from_millis(300)));
+    engine.drain().assert_balanced();
+}
+
+#[test]
 fn a_replay_fails_if_the_subscription_that_rejected_an_event_does_so_again() {
     let dir = DataDir::new();
     let engine = start(&dir, "");

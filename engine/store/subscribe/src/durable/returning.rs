@@ -89,8 +89,10 @@ impl Replays {
         streams: &Streams,
         now: Nanos,
     ) -> bool {
-        while let Some((_, receipt)) = self.saving.pop_front_if(|(ticket, _)| saver.has_saved(*ticket)) {
-            self.answer(Returned::Taken(receipt));
+        while let Some((ticket, receipt)) =
+            self.saving.pop_front_if(|(ticket, _)| saver.has_saved(*ticket) || saver.is_failing())
+        {
+            self.answer(if saver.has_saved(ticket) { Returned::Taken(receipt) } else { Returned::Kept(receipt) });
         }
         let mut budget = CYCLE_LETTERS;
         while budget > 0 {
@@ -137,7 +139,10 @@ impl Replays {
                 let may_match = filter.as_ref().is_none_or(|filter| filter.matches(topic));
                 let Some(view) = cursor.view(streams).filter(|_| may_match) else { continue };
                 let mut offsets = self.locator.locate(letter, (view, false), filter, cursor.pending.next())?.peekable();
-                if offsets.peek().is_some() {
+                if offsets.peek().is_some() && saver.is_failing() {
+                    self.answer(Returned::Kept(letter.receipt));
+                    return Ok(true);
+                } else if offsets.peek().is_some() {
                     // If all are open, as after a crash or a move, the name will receive the record anyway.
                     offsets
                         .find(|offset| !cursor.pending.is_open(*offset))
@@ -171,8 +176,8 @@ impl Replays {
     fn keep(&self, receipt: Receipt, group: &str) {
         tracing::warn!(
             target: LOG_TARGET, %group,
-            "cannot replay a dead letter because its group or its log record no longer exists; the dead letter stays in \
-             the queue"
+            "cannot replay a dead letter because its group or its log record no longer exists, or this node has yet to \
+             catch up with the cluster; the dead letter stays in the queue"
         );
         self.answer(Returned::Kept(receipt));
     }

@@ -80,6 +80,10 @@ impl Saver {
         self.succeeded >= ticket
     }
 
+    pub const fn is_failing(&self) -> bool {
+        self.failure.is_some()
+    }
+
     /// Returns the result of a save, once it has ended. A takeover cannot wait for its own confirmation, which comes before
     /// any client is served.
     pub fn result(&self, ticket: Ticket) -> Option<Result<(), String>> {
