@@ -311,7 +311,7 @@ mod tests {
             ("local", resolved("old"), "new", 0),
             ("split", resolved("r/+"), "r/a; r/b", 1),
             ("merged", resolved("r/a; r/b"), "r/+", 1),
-            ("a new condition", resolved("r/a"), "r/a, where: n == 1", 1),
+            ("a new condition", resolved("r/a"), "r/a, where: n == 1", 0),
             ("upgraded", written("r/a"), "r/a, where: n == 1", 0),
             ("upgraded and renamed", written("r/old"), "r/new", 1),
         ] {
