@@ -24,7 +24,7 @@ use super::holder::Holder;
 use super::{CursorKey, Entries, Record};
 use crate::{Changes, Line, SavedPosition};
 
-const LOG_TARGET: &str = "eventstream::names::registry";
+const LOG_TARGET: &str = "eventstream::subscribe::durable::shared";
 
 /// Space beyond which positions are shortened, and beyond which no name is added. The rest lets lines and terms grow.
 const POSITIONS_BYTES: usize = POSITIONS_BYTES_MAX / 4 * 3;

@@ -21,7 +21,7 @@ use crate::link::NameCommand;
 use crate::reading::Streams;
 use crate::sync_wait::{POLL_NS, SyncWait};
 
-const LOG_TARGET: &str = "eventstream::subscribe::durable::commands";
+const LOG_TARGET: &str = "eventstream::subscribe::durable::seeking";
 
 /// Time that the leader has for a move or a deletion.
 const LEADER_TIMEOUT_NS: Nanos = 4_000_000_000;

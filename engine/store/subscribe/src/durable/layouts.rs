@@ -24,7 +24,7 @@ use super::table::Table;
 use crate::reading::Streams;
 use crate::routing::{Routing, SavedFilter, Selection, StreamTag};
 
-const LOG_TARGET: &str = "eventstream::subscribe::durable::layouts";
+const LOG_TARGET: &str = "eventstream::subscribe::durable::following::moves";
 
 /// Number of earlier layouts that are kept even if retention has deleted all their records.
 const HISTORY_MIN: usize = 16;
