@@ -84,8 +84,8 @@ impl Sanitizer {
     pub fn tests(self, host: &str) -> Result<Command> {
         let mut command = self.cargo(host, "test", PACKAGE)?;
         match self {
-            // Run only the stress tests. The other tests use synchronization that ThreadSanitizer cannot see.
-            Self::Thread => command.args(["--test", "stress", "--", "--show-output"]),
+            // Run only the lock-free stress tests. The other tests use synchronization that ThreadSanitizer cannot see.
+            Self::Thread => command.args(["--test", "stress", "--", "--show-output", "--skip", "the_id_table_"]),
             Self::Address => {
                 // Only this run includes the property tests, which take minutes unless their generators are optimized.
                 for name in ["proptest", "chacha20"] {

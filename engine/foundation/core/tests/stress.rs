@@ -5,6 +5,9 @@
 //! standard library is not instrumented, so ThreadSanitizer cannot see its synchronization, except for spawning and
 //! joining threads. To avoid false positives, each thread must be joined by its parent. The parent must also keep a
 //! handle to each shared structure until then, so that the last `Arc` is never dropped in a child thread.
+//!
+//! For the same reason, ThreadSanitizer skips the tests named `the_id_table_*`. That table is safe code under the
+//! standard library's mutexes, so it cannot have a data race, but each contended lock would be reported as one.
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -236,7 +239,7 @@ fn id(n: u64) -> IdKey {
 
 /// Threads claim the same ids in the same order while the table fills, so almost every claim is a race.
 #[test]
-fn racing_claimers_have_one_winner_for_each_id() {
+fn the_id_table_gives_racing_claimers_one_winner_for_each_id() {
     const THREADS: usize = 4;
     const IDS: u64 = 200_000;
     let table = DedupTable::new(DedupConfig::unlimited(WINDOW));
@@ -269,7 +272,7 @@ fn racing_claimers_have_one_winner_for_each_id() {
 /// An id never has two token holders at once, even in a tiny table whose entries are constantly reused, released and
 /// expired. Meanwhile, a fourth thread does the upkeep and takes snapshots.
 #[test]
-fn a_pending_id_has_one_holder_under_constant_reuse() {
+fn the_id_table_gives_a_pending_id_one_holder_under_constant_reuse() {
     const THREADS: usize = 3;
     const ROUNDS: u64 = 500_000;
     const IDS: u64 = 64;
