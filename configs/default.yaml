@@ -514,7 +514,7 @@ storage:
   min_free_bytes: 0
 
   # Compression of the event log: large batches before they are written, and all other events once their segment is
-  # closed. The replicated stream is not compressed.
+  # closed.
   # zstd | none
   compression: zstd
 
@@ -547,13 +547,13 @@ storage:
 
   # Maximum size of each stream, at least two segments. Above this size, the engine deletes the oldest segments. On a
   # disk that is too small for all default limits, this default is lower, and so can be those of the segments, the
-  # buffer, the dead letters and the replicated stream.
+  # buffer and the dead letters.
   # Can be reloaded.
   # 2097152..=1125899906842624 (bytes)
   retention_bytes: 10737418240
 
   # The engine deletes a segment when its last record is older than this. Changes to the system clock do not affect the
-  # age. Must be at least dedup.window_ms. Applies to the replicated stream only if you set it explicitly.
+  # age. Must be at least dedup.window_ms.
   # Can be reloaded.
   # 0..=315360000000 (ms, 0: never)
   retention_age_ms: 604800000
@@ -568,9 +568,10 @@ storage:
 # Replicates topics across several engines, so that events acknowledged as replicated survive the loss of a host. See
 # docs/cluster.md. Nodes refuse to connect to each other if their topics, stream, `dedup` or `limits` differ.
 cluster:
-  # Filters for the topics to replicate. Their events are always logged and deduplicated.
-  # a list of up to 256 topic filters, each a string
-  topics: []
+  # Filters for the topics to replicate. Their events are always logged and deduplicated. null: with `nodes`, all topics
+  # except the realtime ones.
+  # null | a list of up to 256 topic filters, each a string
+  topics: null
 
   # This host's id in `nodes`.
   # null | 1..=65535 (node id)
@@ -591,11 +592,10 @@ cluster:
   # the name of a stream
   stream: replicated
 
-  # Maximum size of the replicated stream. Above this size, the engine deletes the oldest segments, except those with
-  # events younger than dedup.window_ms.
+  # Maximum size of that stream. null: storage.retention_bytes.
   # Can be reloaded.
-  # 2097152..=1125899906842624 (bytes)
-  retention_bytes: 10737418240
+  # null | 2097152..=1125899906842624 (bytes)
+  retention_bytes: null
 
   # Memory for events that the leader has not yet acknowledged. When it is full, TCP clients wait and UDP events are
   # dead-lettered.

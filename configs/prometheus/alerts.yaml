@@ -171,11 +171,13 @@ groups:
           description: The engine rejects the whole datagram. Look up the reason in docs/reference/metrics.md#reasons, and fix the sender.
 
       - alert: EventStreamHandlerTickFailing
-        expr: increase(eventstream_handler_tick_panics_total[5m]) > 0
+        expr: >-
+          increase(eventstream_handler_tick_panics_total[5m]) > 0
+          or increase(eventstream_handler_tick_emits_failed_total[5m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: A handler panicked in a tick, so that tick's output is lost.
-          description: The engine's log shows the panic.
+          summary: A handler panicked or failed to emit in a tick, so output is lost.
+          description: The engine's log shows any panic. An emit fails if its topic is invalid, or if it is too large.
 
       - alert: EventStreamEmittedNotStored
         expr: increase(eventstream_events_emitted_unstored_total[5m]) > 0

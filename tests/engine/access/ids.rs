@@ -156,7 +156,7 @@ fn ids_keep_their_users_in_a_cluster_while_a_member_is_down() {
     let (users, [north, south, west]) = shops();
     let mut cluster = Cluster::with(3, (users.section("") + WINDOW).leak());
     for node in 0..3 {
-        assert!(cluster.engine(node).wait_for_log("ids of different users apart", WAIT_TIMEOUT).is_some());
+        assert!(cluster.engine(node).wait_for_log("the same replicated streams", WAIT_TIMEOUT).is_some());
     }
     let order_at = |cluster: &Cluster, node, token, ids| order(cluster.engine(node).tcp_port(), token, ids, 10);
     assert_eq!(order_at(&cluster, 0, &north, 0..10), NEW);

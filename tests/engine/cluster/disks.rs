@@ -1,12 +1,11 @@
-//! Tests disk faults on a node: bit flips, a truncated log, and a full disk.
+//! Tests faults of a node's raft log: bit flips, a truncated file, and a full disk.
 
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use eventstream_client::{Delivery, Start, Subscriber, Subscription};
 use eventstream_core::frame::Priority;
 use eventstream_tests::acks::{Reader, frame_with_ack, wire_id};
 use eventstream_tests::client::connect;
@@ -19,16 +18,20 @@ use super::nodes::{Cluster, LONG_WINDOW, outcome};
 use super::recovery::publish;
 
 /// Ids that occur nowhere else in a segment.
-const FIRST: u64 = 0x1234_5678_0000;
+pub const FIRST: u64 = 0x1234_5678_0000;
 
-/// Opens the segment that contains an event's id, and returns the id's position in the file.
 fn find(cluster: &Cluster, node: usize, id: u64) -> (File, u64) {
-    let mut paths: Vec<_> =
-        fs::read_dir(cluster.directory(node).join("cluster")).unwrap().flatten().map(|file| file.path()).collect();
+    find_in(&cluster.directory(node).join("cluster"), id)
+}
+
+/// Opens the segment that contains an event, and returns the position of its id in the file.
+pub fn find_in(directory: &Path, id: u64) -> (File, u64) {
+    let mut paths: Vec<_> = fs::read_dir(directory).unwrap().flatten().map(|file| file.path()).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "segment"));
     paths.sort_unstable();
     let found = paths.into_iter().rev().find_map(|path| {
-        let position = fs::read(&path).ok()?.windows(16).position(|bytes| bytes == wire_id(id))?;
+        // An entry lists its ids before its events.
+        let position = fs::read(&path).ok()?.windows(16).rposition(|bytes| bytes == wire_id(id))?;
         Some((File::options().write(true).open(path).unwrap(), position as u64))
     });
     found.expect("the node has the event")
@@ -39,7 +42,7 @@ fn corrupt(cluster: &Cluster, node: usize, id: u64) {
     file.write_all_at(&[1], position).unwrap();
 }
 
-fn verify(cluster: &Cluster) -> (Option<i32>, String) {
+pub fn verify(cluster: &Cluster) -> (Option<i32>, String) {
     outcome(cluster.engine(0).command(&["cluster", "verify"]))
 }
 
@@ -78,68 +81,24 @@ fn corruption_is_found_and_repaired_while_nodes_run_and_when_they_start() {
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
 
-/// Asserts that a node serves the first 30 offsets, with a gap in place of the event at offset 15.
-fn assert_gap(cluster: &Cluster, node: usize) {
-    let address = format!("127.0.0.1:{}", cluster.engine(node).tcp_port());
-    let subscriber = Subscriber::new(&address, Subscription::new("orders/#").start(Start::Earliest)).unwrap();
-    let offset = |delivery| match delivery {
-        Ok(Delivery::Event(event)) => event.offset,
-        Ok(Delivery::Gap(_)) => None,
-        other => panic!("{other:?}"),
-    };
-    let expected: Vec<_> = (0..30).map(|offset| (offset != 15).then_some(offset)).collect();
-    assert_eq!(subscriber.take(30).map(offset).collect::<Vec<_>>(), expected);
-}
-
-fn publish_three_entries(cluster: &Cluster) {
+pub fn publish_three_entries(cluster: &Cluster) {
     (0..3).for_each(|round| _ = publish(cluster.engine(0), FIRST + 10 * round..FIRST + 10 * round + 10));
     cluster.wait_for_all(&(0..30).collect::<Vec<_>>());
 }
 
 #[test]
-fn an_event_that_is_corrupt_on_all_nodes_becomes_a_gap_also_on_a_new_node() {
+fn a_new_node_gets_an_event_that_is_corrupt_in_every_raft_log_from_a_stream() {
     let mut cluster = Cluster::of(2);
     publish_three_entries(&cluster);
+    (0..2).for_each(|node| assert_eq!(cluster.read(node).ids.len(), 30));
     (0..2).for_each(|node| cluster.kill(node));
-    let (lost_file, lost_position) = find(&cluster, 1, FIRST + 15);
     (0..2).for_each(|node| corrupt(&cluster, node, FIRST + 15));
     (0..2).for_each(|node| cluster.start(node));
     cluster.leader();
     cluster.add();
-    publish(cluster.engine(2), 0..1);
+    publish(cluster.engine(2), FIRST + 30..FIRST + 31);
     cluster.wait_for_all(&(0..31).collect::<Vec<_>>());
-    (0..3).for_each(|node| assert_gap(&cluster, node));
-    let (_, text) = verify(&cluster);
-    assert!(
-        text.contains("node 3 reports a gap") && !text.contains("is corrupt") && !text.contains("differ"),
-        "{text}"
-    );
-    // Give one node a different copy of the lost entry.
-    lost_file.write_all_at(&[2], lost_position).unwrap();
-    let (code, text) = verify(&cluster);
-    assert!(code == Some(1) && text.contains("the logs differ"), "{text}");
-    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
-}
-
-#[test]
-fn the_scrub_repairs_old_entries_and_reports_those_without_an_intact_copy() {
-    let mut cluster = Cluster::of(2);
-    publish_three_entries(&cluster);
-    // Close the segment, so that startup does not read it.
-    cluster.drain_one(1).assert_balanced();
-    cluster.start(1);
-    publish(cluster.engine(0), 0..1);
-    cluster.wait_for_all(&(0..31).collect::<Vec<_>>());
-    cluster.drain_one(1).assert_balanced();
-    corrupt(&cluster, 1, FIRST + 5);
-    (0..2).for_each(|node| corrupt(&cluster, node, FIRST + 15));
-    cluster.start(1);
-    let has_logged = |text| cluster.engine(1).log().iter().any(|line| line.contains(text));
-    cluster.engine(1).wait_until("the repair and the gap", |status| {
-        status["cluster"]["gaps"].is_array() && status.to_string().contains("cluster_gap") && has_logged("repaired")
-    });
-    assert!(!has_logged("not participating"), "startup found the corruption");
-    assert_gap(&cluster, 1);
+    (0..3).for_each(|node| cluster.read(node).assert_each_once(FIRST..FIRST + 31));
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
 
@@ -155,15 +114,15 @@ fn recover_reports_corruption_and_succeeds_only_if_the_node_can_start() {
     corrupt(&cluster, 0, FIRST + 15);
     let recover = |cluster: &Cluster| outcome(cluster.offline(0, &["cluster", "recover", "--accept-loss"]));
     let (code, text) = recover(&cluster);
-    assert!(code == Some(0) && text.contains("lost during recovery: offsets 1"), "{text}");
+    assert!(code == Some(0) && text.contains("raft log is corrupt"), "{text}");
     cluster.start(0);
     publish(cluster.engine(0), 1..2);
-    assert_gap(&cluster, 0);
+    assert_eq!(cluster.read_recovered(0, 31).ids.len(), 32, "the stream has the corrupt event");
     cluster.drain_one(0).assert_balanced();
 
-    // An entry without a header cannot be skipped.
+    // An entry without a header cannot be skipped. Its ten ids come between that and its first event.
     let (file, position) = find(&cluster, 0, FIRST + 20);
-    file.write_all_at(&[0; 200], position - 200).unwrap();
+    file.write_all_at(&[0; 500], position - 500).unwrap();
     let (code, text) = recover(&cluster);
     assert!(code == Some(2) && text.contains("cannot be recovered"), "{text}");
 }
@@ -186,13 +145,13 @@ fn verify_finds_corrupt_metadata_files_and_the_node_rewrites_them() {
 }
 
 #[test]
-fn a_full_follower_keeps_forwarding_and_reports_a_healthy_cluster() {
+fn a_full_follower_keeps_forwarding_and_reports_a_degraded_cluster() {
     let mut cluster = Cluster::of(3);
     cluster.drain_one(2).assert_balanced();
     let directory = cluster.directory(2).join("cluster");
     let _disk = match small_disk_over(directory.clone()) {
         Ok(disk) => disk,
-        Err(why) => return skipped("a_full_follower_keeps_forwarding_and_reports_a_healthy_cluster", &why),
+        Err(why) => return skipped("a_full_follower_keeps_forwarding_and_reports_a_degraded_cluster", &why),
     };
     cluster.start(2);
     publish(cluster.engine(2), 0..10);
@@ -218,7 +177,7 @@ fn a_full_follower_keeps_forwarding_and_reports_a_healthy_cluster() {
     assert_eq!(Reader::new(&sender).read(1).acks[0].status & !DUPLICATE, DURABLE);
 
     let (code, text) = outcome(cluster.engine(2).command(&["cluster", "health"]));
-    assert!(code == Some(0) && text.starts_with("healthy") && text.contains("No space left"), "{text}");
+    assert!(code == Some(3) && text.starts_with("degraded") && text.contains("No space left"), "{text}");
     let table = cluster.engine(0).ask(&["cluster", "status"]);
     assert!(table.contains(" failed ") && !table.contains("unreachable"), "{table}");
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
@@ -271,8 +230,9 @@ fn small_disk_over(path: PathBuf) -> Result<Mounted, String> {
 fn a_full_disk_heals_when_a_reload_lowers_the_retention() {
     const EVENTS: usize = 10_000;
     let mut cluster = Cluster::with(1, "dedup: {window_ms: 1000}\n");
+    cluster.reconfigure(0, "storage: {", "storage: {compression: none, ");
     cluster.drain_one(0).assert_balanced();
-    let _disk = match small_disk_over(cluster.directory(0).join("cluster")) {
+    let _disk = match small_disk_over(cluster.directory(0).join("log/@cluster/@main")) {
         Ok(disk) => disk,
         Err(why) => return skipped("a_full_disk_heals_when_a_reload_lowers_the_retention", &why),
     };
@@ -283,12 +243,14 @@ fn a_full_disk_heals_when_a_reload_lowers_the_retention() {
     let (mut writer, mut reader) = (sender.try_clone().unwrap(), Reader::new(&sender));
     let writing = std::thread::spawn(move || writer.write_all(&frames).unwrap());
     let reading = std::thread::spawn(move || reader.read(EVENTS).acks);
-    engine.wait_until("a full disk", |status| failure(status).contains("No space left"));
+    let is_full = |status: &Value| status["disk_troubles"].to_string().contains("No space left");
+    engine.wait_until("a full disk", is_full);
     let config = fs::read_to_string(cluster.directory(0).with_extension("yaml")).unwrap();
     engine.rewrite_config(&config.replace("cluster: {", "cluster: {retention_bytes: 4194304, "));
     engine.ask(&["reload"]);
     writing.join().unwrap();
     assert!(reading.join().unwrap().iter().all(|ack| ack.status == DURABLE));
-    engine.wait_until("the recovery", |status| failure(status).is_empty());
+    engine.wait_until("the recovery", |status| !is_full(status));
+    assert_eq!(verify(&cluster).0, Some(0));
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }

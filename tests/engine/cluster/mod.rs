@@ -18,6 +18,7 @@ mod positions;
 mod recovery;
 mod searches;
 mod senders;
+mod streams;
 mod takeover;
 
 use std::collections::BTreeSet;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use eventstream_client::{Delivery, Start, Subscriber, Subscription};
+use eventstream_client::{Delivery, Message, Publisher, Start, Status, Subscriber, Subscription};
 
-use super::nodes::Cluster;
+use super::nodes::{Cluster, outcome};
 use crate::durables::publish;
 
 fn change_topics(cluster: &mut Cluster, from: &str, to: &str) {
@@ -89,4 +89,61 @@ fn a_node_that_does_not_lead_keeps_positions_and_history_when_replication_starts
     cluster.wait_until_caught_up();
     expect(&cluster, &["a", "b"]);
     expect_history(&cluster, "local", &["1", "2", "3"], &["1", "2", "3"]);
+}
+
+#[test]
+fn a_rolling_restart_gives_replicated_topics_a_stream_of_their_own() {
+    let mut cluster = Cluster::of(3);
+    let member = |cluster: &Cluster, filter: &str, group: &str| {
+        let addresses = [0, 1, 2].map(|node| format!("127.0.0.1:{}", cluster.engine(node).tcp_port())).join(",");
+        Subscriber::new(&addresses, Subscription::new(filter).group(group).start(Start::Earliest)).unwrap()
+    };
+    // Returns the payloads, and the offsets without their tags.
+    let take = |mut member: Subscriber, count: usize| {
+        let mut events = Vec::new();
+        while events.len() < count {
+            if let Delivery::Event(event) = member.next_within(Duration::from_secs(30)).unwrap().expect("an event") {
+                member.done(&[&event]).unwrap();
+                events.push(format!("{}@{}", String::from_utf8_lossy(&event.payload), event.offset.unwrap() as u32));
+            }
+        }
+        drop(member);
+        events
+    };
+    publish(cluster.engine(0), "orders/paid", &[b"a"]);
+    assert_eq!(take(member(&cluster, "orders/paid", "old"), 1), ["a@0"]);
+    for (node, payload) in [b"b", b"c", b"d"].into_iter().enumerate() {
+        publish(cluster.engine(0), "orders/paid", &[payload]);
+        cluster.drain_one(node).assert_balanced();
+        let stream = "streams: [{name: paid, topics: [orders/paid], retention_age_ms: 90d}], segment_bytes";
+        cluster.reconfigure(node, "segment_bytes", stream);
+        cluster.start(node);
+        cluster.wait_until_caught_up();
+    }
+    assert!(cluster.engine(2).wait_for_log("the same replicated streams", Duration::from_secs(30)).is_some());
+    publish(cluster.engine(1), "orders/paid", &[b"e", b"f"]);
+    publish(cluster.engine(2), "orders/open", &[b"x"]);
+    assert_eq!(take(member(&cluster, "orders/paid", "old"), 4), ["b@1", "c@2", "d@3", "e@0"]);
+    cluster.transfer_leadership_to((cluster.leader() + 1) % 3);
+    assert_eq!(take(member(&cluster, "orders/paid", "old"), 1), ["f@1"]);
+    assert_eq!(take(member(&cluster, "orders/paid", "new"), 6), ["a@0", "b@1", "c@2", "d@3", "e@0", "f@1"]);
+    assert_eq!(take(member(&cluster, "orders/#", "all"), 7).len(), 7);
+    (0..3).for_each(|node| cluster.drain_one(node).assert_balanced());
+    let (_, text) = outcome(cluster.log_command(0, &["export", "--stream", "paid"]));
+    assert_eq!(text.lines().count(), 2, "{text}");
+}
+
+#[test]
+fn without_topics_a_cluster_stores_all_but_the_realtime_ones() {
+    let mut cluster = Cluster::with(2, "topics: [{name: 'live/#', class: realtime}]\n");
+    (0..2).for_each(|node| cluster.drain_one(node).assert_balanced());
+    (0..2).for_each(|node| cluster.reconfigure(node, "topics: ['orders/#'], ", ""));
+    (0..2).for_each(|node| cluster.start(node));
+    let publisher = Publisher::new(&format!("127.0.0.1:{}", cluster.engine(0).tcp_port())).unwrap();
+    let status = |topic| publisher.publish(Message::new(topic, "")).unwrap().wait().unwrap().status;
+    assert_eq!([status("live/a"), status("any")], [Status::Processed, Status::Durable]);
+    cluster.wait_until_caught_up();
+    (0..2).for_each(|node| cluster.drain_one(node).assert_balanced());
+    let (_, text) = outcome(cluster.log_command(1, &["export", "--stream", "replicated"]));
+    assert!(text.lines().count() == 1 && text.contains("any"), "{text}");
 }

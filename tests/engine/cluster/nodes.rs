@@ -137,7 +137,7 @@ impl Cluster {
     }
 
     /// Starts a new node without adding it to the cluster.
-    fn prepare(&mut self) -> usize {
+    pub fn prepare(&mut self) -> usize {
         let node = self.engines.len();
         self.addresses.extend(free_addresses(1));
         self.set_up(node, Setup::default());

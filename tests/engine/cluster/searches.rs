@@ -26,14 +26,18 @@ fn every_node_finds_replicated_events_and_reports_when_it_may_be_behind() {
     }
     drop(publisher);
     let complete = |text: &str| (Some(0), text.to_owned());
+    let finds_orders = |address: &str| search(&["orders/#", "--address", address]) == complete("1\n3\n");
+    let assert_partial = |(code, text): (Option<i32>, String), expected| {
+        assert!(code == Some(1) && text.starts_with(expected) && text.contains("not replicated"), "{text}");
+    };
     for (node, address, expected) in [(0, &first, "1\n2\n3\n"), (1, &second, "1\n3\n"), (2, &third, "1\n3\n")] {
-        cluster.engine(node).wait_until(expected, |_| search(&["#", "--address", address]) == complete(expected));
+        cluster.engine(node).wait_until("the orders", |_| finds_orders(address));
+        assert_partial(search(&["#", "--address", address]), expected);
     }
-    assert_eq!(search(&["#", "--last", "2", "--address", &first]), complete("2\n3\n"));
+    assert_partial(search(&["#", "--last", "2", "--address", &first]), "2\n3\n");
 
-    // A restart closes the segment, whose times are then only estimated.
     cluster.take_over(2).assert_balanced();
-    cluster.engine(2).wait_until("no warning", |_| search(&["#", "--address", &third]) == complete("1\n3\n"));
+    cluster.engine(2).wait_until("no warning", |_| finds_orders(&third));
 
     cluster.drain_one(1).assert_balanced();
     // Only a later entry records that an entry was committed, so a node without one cannot know.
@@ -47,7 +51,7 @@ fn every_node_finds_replicated_events_and_reports_when_it_may_be_behind() {
         let (code, text) = search(&["orders/#", "--address", &all]);
         code == Some(1) && text.starts_with("1\n3\n") && text.contains("has no leader")
     });
-    assert_eq!(search(&["local", "--address", &all]), complete("2\n"));
+    assert_partial(search(&["local", "--address", &all]), "2\n");
     cluster.drain_one(0).assert_balanced();
 }
 

@@ -11,6 +11,7 @@ use eventstream_tests::engine_process::count;
 use eventstream_tests::publisher::payload_of;
 
 use super::nodes::Cluster;
+use super::recovery::publish;
 
 #[test]
 fn a_takeover_on_the_leader_and_on_a_follower_loses_no_datagram() {
@@ -42,12 +43,18 @@ fn a_takeover_on_the_leader_and_on_a_follower_loses_no_datagram() {
 }
 
 #[test]
-fn a_successor_that_the_other_nodes_would_refuse_does_not_take_over() {
+fn the_window_changes_one_node_at_a_time_but_the_topics_do_not() {
     let mut cluster = Cluster::with(3, "dedup: {window_ms: 60000}\n");
+    assert_eq!(publish(cluster.engine(0), 0..10), 0);
+    for node in 0..3 {
+        cluster.reconfigure(node, "window_ms: 60000", "window_ms: 70000");
+        cluster.take_over(node).assert_balanced();
+        assert_eq!(publish(cluster.engine(node), 0..11 + node as u64), 10 + node, "duplicates");
+    }
     let node = cluster.leader();
-    cluster.reconfigure(node, "window_ms: 60000", "window_ms: 70000");
+    cluster.reconfigure(node, "orders/#", "sales/#");
     let message = cluster.refused_takeover(node);
-    assert!(message.contains("dedup.window_ms") && message.contains("the cluster runs with `60000`"), "{message}");
+    assert!(message.contains("cluster.topics") && message.contains("the cluster runs with `orders/#"), "{message}");
     cluster.drain().iter().for_each(|exited| exited.assert_balanced());
 }
 

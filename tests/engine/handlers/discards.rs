@@ -12,7 +12,7 @@ use eventstream_tests::ports::{free_ports, reserved};
 use eventstream_worker::{EventView, Handler, HandlerContext, Outcome, TestWorker, WindowView, handler_fn};
 
 use super::rules::{TRANSACTIONAL, WINDOWED, read, replay};
-use super::{cluster, eventually, publish, start, stored, text};
+use super::{eventually, publish, start, stored, text};
 use crate::inputs::decoding::send;
 
 /// Replaces its input, unless the payload requests something else.
@@ -58,14 +58,6 @@ fn only_the_output_of_a_discarded_input_is_stored_and_delivered() {
         assert!(ledger.balanced && ledger.events.discarded == discarded_count, "{topic}: {ledger:#?}");
         assert_eq!([ledger.events.processed.total(), ledger.subscriptions.matched], [delivered.len() as u64; 2]);
     }
-}
-
-#[test]
-fn a_replicated_topic_refuses_a_discard() {
-    let dir = DataDir::new();
-    let engine = start(&(dir.storage("") + &cluster(1, &free_ports::<1>())), || handler_fn(replace));
-    let statuses = ["app/in", "local"].map(|topic| publish(&engine.control(), topic, &["drop"])[0].status);
-    assert_eq!(statuses, [Status::DeadLettered, Status::Durable]);
 }
 
 /// Replaces a window with its number of events.

@@ -184,6 +184,10 @@ fn a_paused_engine_does_not_tick() {
     eventually(|| ticks.load(Relaxed) > 0);
 }
 
+fn is_replicated_worker() -> bool {
+    std::thread::current().name() == Some("cluster")
+}
+
 #[test]
 fn the_output_of_a_tick_that_outlasts_its_leader_counts_as_lost() {
     static SHOULD_BLOCK: AtomicBool = AtomicBool::new(false);
@@ -193,7 +197,11 @@ fn the_output_of_a_tick_that_outlasts_its_leader_counts_as_lost() {
         let cluster = cluster(node + 1, &ports).replace("node:", "election_timeout_ms: 300, node:");
         start(&(dirs[node].storage("") + &cluster), || {
             Ticker(move |context: &mut HandlerContext<'_>| {
-                if node == 0 && SHOULD_BLOCK.load(Relaxed) && context.emit("app/tick", "").is_ok() {
+                if node == 0
+                    && is_replicated_worker()
+                    && SHOULD_BLOCK.load(Relaxed)
+                    && context.emit("app/tick", "").is_ok()
+                {
                     IS_BLOCKED.store(true, Relaxed);
                     eventually(|| !SHOULD_BLOCK.load(Relaxed));
                 }
@@ -235,7 +243,7 @@ impl Handler for Node {
     }
 
     fn handle_tick(&mut self, context: &mut HandlerContext<'_>) {
-        TICKS[self.0].fetch_add(context.emit("app/tick", "").is_ok().into(), Relaxed);
+        TICKS[self.0].fetch_add((is_replicated_worker() && context.emit("app/tick", "").is_ok()).into(), Relaxed);
     }
 }
 

@@ -6,6 +6,7 @@ mod failures;
 mod fields;
 mod lifecycle;
 mod rules;
+mod streams;
 mod ticks;
 // Runs the examples' unit tests without further test binaries.
 #[path = "../../../engine/examples/scan_detector.rs"]

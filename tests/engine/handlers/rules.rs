@@ -28,7 +28,7 @@ fn obey(event: &EventView<'_>, context: &mut HandlerContext<'_>) -> Outcome {
         b"retry" if event.attempt() < 3 => return Outcome::Retry,
         b"limits" => {
             assert_eq!(context.emit("app/out", [0; 64 << 10]), Err(EmitError::Full));
-            assert_eq!(context.emit("other", ""), Err(EmitError::OtherStream));
+            context.emit("other", "").unwrap();
             for (topic, reason) in [("", TopicEmpty), ("app/#", TopicWildcard), ("$esc/hello", ReservedTopic)] {
                 assert_eq!(context.emit(topic, ""), Err(EmitError::Malformed(reason)));
             }
@@ -92,7 +92,7 @@ fn the_rules_are_the_same_on_every_path() {
                 if is_down.load(Relaxed) {
                     return Outcome::Reject("down");
                 }
-                assert_eq!(event.connection().is_none(), path.starts_with("repl"));
+                assert_eq!(event.connection().is_none(), is_replayed);
                 obey(event, context)
             })
         });
@@ -112,7 +112,7 @@ fn the_rules_are_the_same_on_every_path() {
         let ledger = engine.drain().ledger;
         assert!(ledger.balanced, "{ledger:#?}");
         let events = ledger.events;
-        assert_eq!([events.accepted, events.emitted, events.processed.total(), ledger.dlq.held], [12, 3, 6, 3]);
+        assert_eq!([events.accepted, events.emitted, events.processed.total(), ledger.dlq.held], [12, 4, 7, 3]);
     }
 }
 

@@ -142,7 +142,7 @@ fn a_last_tick_that_is_not_committed_fails_the_drain() {
     assert!(report.unfinished_threads.contains(&"replicated".into()), "{report:#?}");
 }
 
-fn finding(control: &Control, condition: &str) -> Option<String> {
+pub(super) fn finding(control: &Control, condition: &str) -> Option<String> {
     control.report().findings?.into_iter().find(|finding| finding.condition == condition).map(|finding| finding.detail)
 }
 

@@ -1,5 +1,6 @@
 //! Topic filters with wildcards.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -125,17 +126,31 @@ impl TopicFilter {
 
 /// The topics that match any of some filters, such as the replicated ones.
 #[derive(Clone, Debug)]
-pub struct Topics(Arc<[TopicFilter]>);
+pub struct Topics {
+    /// The rules for single topics, which take precedence.
+    names: Arc<HashMap<Vec<u8>, bool>>,
+    /// The first matching filter says whether a topic is in the set.
+    filters: Arc<[(TopicFilter, bool)]>,
+}
 
 impl Topics {
     /// Creates the set of the topics that match any of `filters`.
     pub fn new(filters: &[TopicFilter]) -> Self {
-        Self(filters.into())
+        Self { names: Arc::default(), filters: filters.iter().map(|filter| (filter.clone(), true)).collect() }
+    }
+
+    /// Puts rules before the filters. Each says whether its topics are in the set.
+    pub fn after(self, rules: Vec<(TopicFilter, bool)>) -> Self {
+        let is_name = |(filter, _): &(TopicFilter, bool)| filter.literal_prefix() == Some(filter.as_str());
+        let (names, filters): (Vec<_>, Vec<_>) = rules.into_iter().partition(is_name);
+        let names = names.into_iter().map(|(name, is_in)| (name.as_str().into(), is_in));
+        Self { names: Arc::new(names.collect()), filters: [&filters[..], &self.filters].concat().into() }
     }
 
     /// Returns whether `topic` is in the set.
     pub fn have(&self, topic: &[u8]) -> bool {
-        self.0.iter().any(|filter| filter.matches(topic))
+        let by_filter = || self.filters.iter().find(|(filter, _)| filter.matches(topic)).map(|(_, is_in)| is_in);
+        self.names.get(topic).or_else(by_filter) == Some(&true)
     }
 }
 

@@ -6,8 +6,8 @@ use eventstream_broadcast::writer::{RING_BYTES_MAX, RING_BYTES_MIN};
 use eventstream_protocol::TopicFilter;
 use eventstream_settings::{Findings, Kind, list, nullable, power_of_two, section, settings, text};
 
-use super::Config;
 use super::kinds::{directory, path, plain_name, topic_filter};
+use super::{Class, Config};
 
 /// Every worker compares each event with the filters of all buffers.
 const BUFFERS_MAX: usize = 16;
@@ -57,7 +57,11 @@ pub(super) fn buffers() -> impl Kind<Vec<Broadcast>> {
 /// Refuses replicated topics, whose events a follower never passes to a worker.
 pub(super) fn check(config: &Config, findings: &Findings) {
     for (index, Broadcast { filter, .. }) in config.broadcast.iter().enumerate() {
-        if let Some(shared) = config.cluster.topics.iter().find_map(|replicated| replicated.intersection(filter)) {
+        let first_entry = config.topics.iter().find(|topic| topic.overlaps(filter));
+        let is_realtime =
+            first_entry.is_some_and(|topic| topic.class == Class::Realtime && topic.covers(filter.as_str()));
+        let shared = config.cluster.filters().iter().find_map(|replicated| replicated.intersection(filter));
+        if let Some(shared) = shared.filter(|_| !(is_realtime && config.cluster.spares_realtime())) {
             findings.conflict(
                 &[&format!("broadcast[{index}].filter"), "cluster.topics"],
                 format!(

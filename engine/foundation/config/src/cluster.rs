@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use eventstream_protocol::TopicFilter;
@@ -10,7 +11,7 @@ use eventstream_settings::{Findings, Item, Limit, list, nullable, range, section
 use super::document::shown;
 use super::kinds::{FILE, topic_filters};
 use super::storage::STREAM_NAME;
-use super::{Config, Input, TopicOrder};
+use super::{Config, Input, Stream, TopicOrder};
 
 /// Maximum number of nodes. More nodes would make every event wait for more disks, with little gain in fault tolerance.
 const NODES_MAX: usize = 7;
@@ -21,8 +22,9 @@ settings! {
     /// Replication settings: the replicated topics and the nodes that store them.
     #[derive(Clone, Debug, PartialEq)]
     pub struct Cluster: Default, Serialize {
-        /// Filters for the topics to replicate. Their events are always logged and deduplicated.
-        pub topics: Vec<TopicFilter> => topic_filters();
+        /// Filters for the topics to replicate. Their events are always logged and deduplicated. null: with `nodes`,
+        /// all topics except the realtime ones.
+        pub topics: Option<Vec<TopicFilter>> => nullable(topic_filters());
         /// This host's id in `nodes`.
         pub node: Option<u64> => nullable(NODE);
         /// The initial members, identical on every node. Use three nodes, or five to survive the loss of two. An id is
@@ -34,9 +36,8 @@ settings! {
             => nullable(text("an address with a port, such as 10.0.0.1:7400", listen_address));
         /// Name of the replicated stream, as subscribers see it.
         pub stream: Box<str> = "replicated".into() => STREAM_NAME;
-        /// Maximum size of the replicated stream. Above this size, the engine deletes the oldest segments, except those
-        /// with events younger than dedup.window_ms.
-        pub retention_bytes: u64 = 10 << 30 => range(2 << 20, 1 << 50, "bytes"), live;
+        /// Maximum size of that stream. null: storage.retention_bytes.
+        pub retention_bytes: Option<u64> => nullable(range(2 << 20, 1 << 50, "bytes")), live;
         /// Memory for events that the leader has not yet acknowledged. When it is full, TCP clients wait and UDP events
         /// are dead-lettered.
         pub buffer_bytes: u64 = 64 << 20 => range(1 << 20, 4 << 30, "bytes");
@@ -76,14 +77,30 @@ settings! {
 impl Cluster {
     /// Returns whether this engine is a cluster node.
     pub fn is_on(&self) -> bool {
-        !self.topics.is_empty()
+        !self.filters().is_empty()
+    }
+
+    /// Returns the filters for the replicated topics.
+    pub fn filters(&self) -> &[TopicFilter] {
+        static ALL: LazyLock<Vec<TopicFilter>> = LazyLock::new(|| Vec::from_iter(TopicFilter::parse("#")));
+        self.topics.as_deref().unwrap_or(if self.nodes.is_empty() { &[] } else { &ALL })
+    }
+
+    /// Returns whether the cluster replicates every stored topic, so that the filters do not apply to realtime ones.
+    pub fn spares_realtime(&self) -> bool {
+        self.topics.is_none() && self.is_on()
+    }
+
+    /// Returns whether a stream has only replicated topics.
+    pub fn replicates_stream(&self, stream: &Stream) -> bool {
+        stream.topics.iter().all(|filter| self.filters().iter().any(|replicated| replicated.covers(filter)))
     }
 
     /// Returns whether `input` may publish to a replicated topic.
     pub fn replicates(&self, input: &Input) -> bool {
         let example = input.topic.around_source(input.port(), &input.name).join("192.0.2.1");
         let names_a_sender = |filter: &TopicFilter| input.topics().may_have(filter.as_str().as_bytes());
-        self.topics.iter().any(|filter| filter.matches(example.as_bytes()) || names_a_sender(filter))
+        self.filters().iter().any(|filter| filter.matches(example.as_bytes()) || names_a_sender(filter))
     }
 
     /// Returns the address that other nodes use to reach this node.
@@ -126,7 +143,7 @@ pub(super) fn check(config: &Config, findings: &Findings) {
     }
     if storage.directory.is_none() {
         findings.conflict(
-            &["cluster.topics", "storage.directory"],
+            &["cluster.topics", "cluster.nodes", "storage.directory"],
             "replicated topics are stored on disk, so you must set storage.directory",
         );
     }
@@ -142,10 +159,9 @@ pub(super) fn check(config: &Config, findings: &Findings) {
         findings.conflict(&["cluster.stream", "storage.streams", "cluster.topics"], message);
     }
     let segment_bytes = storage.segment_bytes;
-    if cluster.retention_bytes < segment_bytes * 2 {
+    if let Some(bytes) = cluster.retention_bytes.filter(|bytes| *bytes < segment_bytes * 2) {
         let message = format!(
-            "retention_bytes ({}) must be large enough for at least two segments of {segment_bytes} bytes",
-            cluster.retention_bytes
+            "retention_bytes ({bytes}) must be large enough for at least two segments of {segment_bytes} bytes"
         );
         findings.conflict(&["cluster.retention_bytes", "storage.segment_bytes", "cluster.topics"], message);
     }
@@ -153,25 +169,28 @@ pub(super) fn check(config: &Config, findings: &Findings) {
         let message = "buffer_bytes must be large enough for at least two frames of the maximum size";
         findings.conflict(&["cluster.buffer_bytes", "limits.frame_bytes", "cluster.topics"], message);
     }
-    for (index, stream) in storage.streams.iter().enumerate() {
-        for filter in stream.topics.iter().filter(|filter| cluster.topics.iter().any(|it| it.covers(filter))) {
+    for (index, stream) in storage.streams.iter().enumerate().filter(|(_, stream)| !cluster.replicates_stream(stream)) {
+        for filter in stream.topics.iter().filter(|filter| cluster.filters().iter().any(|it| it.covers(filter))) {
             let message = format!(
-                "`{filter}` can never match, because its topics are replicated; remove it. Stored events stay readable"
+                "`{filter}` is replicated, but other topics of this stream are not; move it to a stream of its own, or \
+                 remove it. Stored events stay readable"
             );
             findings.conflict(&[&format!("storage.streams[{index}].topics"), "cluster.topics"], message);
         }
     }
     for topic in topics {
-        let is_replicated = || cluster.topics.iter().any(|filter| topic.overlaps(filter));
+        let is_replicated = || cluster.filters().iter().any(|filter| topic.overlaps(filter));
         let unsupported = match (topic.order, topic.window) {
             (TopicOrder::Strict, _) => "order: strict",
             (_, Some(window)) if window.is_on() => "windows",
             _ => continue,
         };
         if is_replicated() {
-            let message =
-                format!("topic `{}` is replicated, and replicated topics cannot have {unsupported}", topic.name);
-            findings.conflict(&["topics", "cluster.topics"], message);
+            let message = format!(
+                "topic `{}` is replicated, and replicated topics cannot have {unsupported}; list only other topics in cluster.topics",
+                topic.name
+            );
+            findings.conflict(&["topics", "cluster.topics", "cluster.nodes"], message);
         }
     }
 }

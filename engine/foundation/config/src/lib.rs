@@ -37,6 +37,7 @@ mod places;
 mod process;
 mod prometheus;
 mod reload;
+mod replicated_streams;
 mod rules;
 mod search;
 mod sender_tracking;

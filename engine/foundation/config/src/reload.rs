@@ -42,9 +42,10 @@ impl Config {
 
     /// Returns each stream with its topics, in the order in which they are tried. The default stream has none.
     pub fn routes(&self) -> Vec<(&str, &[TopicFilter])> {
-        let replicated = self.cluster.is_on().then_some((&*self.cluster.stream, &self.cluster.topics[..]));
-        let named = self.storage.streams.iter().map(|stream| (&*stream.name, &stream.topics[..]));
-        replicated.into_iter().chain(named).chain([(DEFAULT_STREAM, &[][..])]).collect()
+        let main = self.cluster.is_on().then_some((&*self.cluster.stream, self.cluster.filters()));
+        let replicated = self.replicated_streams().map(|stream| (&*stream.name, &stream.topics[..]));
+        let local = self.local_streams().map(|stream| (&*stream.name, &stream.topics[..]));
+        replicated.chain(main).chain(local).chain([(DEFAULT_STREAM, &[][..])]).collect()
     }
 
     /// Returns whether `other` stores every topic in the same directory and stream.
@@ -86,12 +87,17 @@ fn new_id_scopes(old: &Config, new: &Config) -> Vec<String> {
     inputs.map(|(index, _)| format!("inputs[{index}].id")).collect()
 }
 
-/// Returns an error message if `new` changes the class of a topic that uses windows or strict ordering.
+/// Returns an error message if `new` changes the class of a topic that uses windows or strict ordering, or
+/// whether it is replicated.
 ///
 /// Such a topic's events can stay queued in the old class indefinitely, in a window or behind a retry, so events in the
 /// new class would overtake them. Other topics may change class. Their events only wait for retries, during which
 /// reordering is already allowed.
 pub fn refused_move(old: &Config, new: &Config) -> Option<String> {
+    if old.cluster.spares_realtime() && old.realtime_rules() != new.realtime_rules() {
+        let why = "the cluster replicates all topics except the realtime ones, so changing those needs a restart";
+        return Some(why.to_owned());
+    }
     let waits = |topic: &&Topic| topic.order == TopicOrder::Strict || old.window_of(topic).is_some();
     let mut waiting = old.topics.iter().filter(waits).peekable();
     waiting.peek()?;

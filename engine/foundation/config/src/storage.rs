@@ -25,7 +25,7 @@ settings! {
         /// regardless of the other retention limits. `eventstream doctor` suggests a value.
         pub min_free_bytes: u64 = 0 => range(0, 1 << 50, "bytes, 0: off"), live;
         /// Compression of the event log: large batches before they are written, and all other events once their segment
-        /// is closed. The replicated stream is not compressed.
+        /// is closed.
         pub compression: Compression = Compression::Zstd => Compression::WORDS;
         /// With compression, the engine closes a segment this long after its first event, once it has at least 1 MiB.
         pub compress_after as "compress_after_ms": Duration = Duration::from_secs(600)
@@ -61,11 +61,10 @@ settings! {
         pub fsync_every as "fsync_every_ms": Duration = Duration::from_millis(200) => range(1, 60_000, "ms");
         /// Maximum size of each stream, at least two segments. Above this size, the engine deletes the oldest segments.
         /// On a disk that is too small for all default limits, this default is lower, and so can be those of the
-        /// segments, the buffer, the dead letters and the replicated stream.
+        /// segments, the buffer and the dead letters.
         pub retention_bytes: u64 = 10 << 30 => range(2 << 20, 1 << 50, "bytes"), live;
         /// The engine deletes a segment when its last record is older than this. Changes to the system clock do not
-        /// affect the age. Must be at least dedup.window_ms. Applies to the replicated stream only if you set it
-        /// explicitly.
+        /// affect the age. Must be at least dedup.window_ms.
         pub retention_age as "retention_age_ms": Option<Duration> = Some(Duration::from_secs(7 * 24 * 3600))
             => zero_is_none(range(0, 10 * 365 * 86_400_000, "ms, 0: never")), live;
     }

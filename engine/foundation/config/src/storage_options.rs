@@ -5,7 +5,7 @@ use eventstream_core::log_options::{Fsync, LogOptions, StreamSpec, StreamSpecs};
 use eventstream_core::retention::{RetentionLimits, StreamRetention};
 use eventstream_protocol::DEFAULT_STREAM;
 
-use crate::{Compression, Config, FsyncPolicy, Storage, StreamPolicy};
+use crate::{Compression, Config, FsyncPolicy, Storage, Stream, StreamPolicy};
 
 fn fsync(policy: &StreamPolicy) -> Fsync {
     match policy.fsync {
@@ -49,30 +49,42 @@ pub fn letter_options(config: &Config, bytes: u64, after_crash: bool) -> LetterO
 }
 
 impl Config {
-    /// Returns the age limit of the replicated stream, which has one only if it is set explicitly.
-    pub fn replicated_retention_age(&self) -> Option<std::time::Duration> {
-        let age = self.storage.policy.retention_age;
-        age.filter(|_| self.places.has("storage.retention_age_ms") || age != Storage::default().policy.retention_age)
+    /// Returns the streams that are not replicated.
+    pub fn local_specs(&self) -> StreamSpecs {
+        let named = self.local_streams().map(|stream| stream_spec(stream, &self.storage));
+        StreamSpecs { named: named.collect(), ..(&self.storage).into() }
+    }
+
+    /// Returns the replicated streams. The default one is `cluster.stream`.
+    pub fn replicated_specs(&self) -> StreamSpecs {
+        let named = self.replicated_streams().map(|stream| stream_spec(stream, &self.storage));
+        let main = log_options(&self.cluster.stream, &self.storage, &self.main_stream_policy());
+        // 0.6.0 never deleted replicated events for free space.
+        let yields_space = self.retention_bytes_at_upgrade().is_none();
+        StreamSpecs { named: named.collect(), default: LogOptions { yields_space, ..main } }
     }
 }
 
-impl From<&Storage> for RetentionLimits {
-    fn from(config: &Storage) -> Self {
-        let streams = config.policies().map(|(stream, policy)| StreamRetention {
+fn stream_spec(stream: &Stream, config: &Storage) -> StreamSpec {
+    StreamSpec { topics: stream.topics.clone(), options: log_options(&stream.name, config, &stream.policy) }
+}
+
+impl From<&Config> for RetentionLimits {
+    fn from(config: &Config) -> Self {
+        let main = config.cluster.is_on().then(|| config.main_stream_policy());
+        let policies = config.storage.policies().chain(main.iter().map(|policy| (&*config.cluster.stream, policy)));
+        let streams = policies.map(|(stream, policy)| StreamRetention {
             stream: stream.to_owned(),
             bytes: policy.retention_bytes,
             age: policy.retention_age,
         });
-        Self { min_free_bytes: config.min_free_bytes, streams: streams.collect() }
+        Self { min_free_bytes: config.storage.min_free_bytes, streams: streams.collect() }
     }
 }
 
 impl From<&Storage> for StreamSpecs {
     fn from(config: &Storage) -> Self {
-        let named = config.streams.iter().map(|stream| StreamSpec {
-            topics: stream.topics.clone(),
-            options: log_options(&stream.name, config, &stream.policy),
-        });
+        let named = config.streams.iter().map(|stream| stream_spec(stream, config));
         Self { named: named.collect(), default: log_options(DEFAULT_STREAM, config, &config.policy) }
     }
 }

@@ -225,9 +225,9 @@ mod tests {
             ("storage: {streams: [{name: a, topics: ['$esc/#']}]}", "can never match"),
             ("storage: {streams: [{name: a, topics: ['a/#']}, {name: b, topics: [a/b]}]}", "earlier stream a"),
             (
-                "{storage: {directory: /d, streams: [{name: b, topics: [a/b]}]}, \
+                "{storage: {directory: /d, streams: [{name: b, topics: [a/b, c]}]}, \
                  cluster: {topics: ['a/#'], node: 1, nodes: [{id: 1, address: 'a:1'}]}}",
-                "its topics are replicated",
+                "other topics of this stream are not",
             ),
         ] {
             let error = Config::parse(text, "c.yaml").unwrap_err().to_string();

@@ -38,6 +38,11 @@ pub struct LogOptions {
     /// Whether the previous writer did not shut down cleanly. If so, records may have been lost even if the log appears
     /// intact.
     pub after_crash: bool,
+    /// Whether the stream is a node's copy of a replicated one. It gets its offsets and epochs from the raft log, which
+    /// also keeps its records until they are synced. The policy must be [`Fsync::Never`].
+    pub is_copy: bool,
+    /// Whether retention may delete segments early to keep free space on the disk.
+    pub yields_space: bool,
 }
 
 impl LogOptions {
@@ -53,6 +58,8 @@ impl LogOptions {
             keeps_reserve: false,
             prewrites: false,
             after_crash: false,
+            is_copy: false,
+            yields_space: true,
         }
     }
 }
@@ -72,3 +79,7 @@ pub struct StreamSpecs {
     /// Options for the default stream, which stores all other topics.
     pub default: LogOptions,
 }
+
+/// The file beside a raft log that 0.6.0 or an earlier release has written. It has the value of `storage.retention_bytes`
+/// at the upgrade.
+pub const MIGRATION_FILE: &str = "migrated";

@@ -12,6 +12,7 @@ use super::reply::ControlError;
 pub enum ClusterRequest {
     Overview,
     Verify { nodes: Vec<u64>, from: u64, until: u64 },
+    VerifyStream { nodes: Vec<u64>, stream: String, from: u64, until: u64 },
     Probe,
     Add { node: u64, address: String },
     Promote { node: u64 },
@@ -25,6 +26,9 @@ impl ClusterRequest {
         Ok(match self {
             Self::Overview => json!(cluster.overview()),
             Self::Verify { nodes, from, until } => json!(cluster.verify(&nodes, from, until)?),
+            Self::VerifyStream { nodes, stream, from, until } => {
+                json!(cluster.verify_stream(&nodes, &stream, from, until)?)
+            }
             Self::Probe => json!(cluster.probe()?.as_secs_f64()),
             Self::Add { node, address } => cluster.add(node, address).map(|()| Value::Null)?,
             Self::Promote { node } => cluster.promote(node)?.into(),

@@ -230,7 +230,7 @@ pub fn main(version: &'static str, is_quick: bool, program: Program) -> ExitCode
         Command::Backup(options) => options.run().map(code),
         Command::Log { command } => command.run().map(code),
         Command::Subscriptions { command } => command.run().map(|()| ExitCode::SUCCESS),
-        Command::Cluster(options) => options.run().map(|is_healthy| ExitCode::from(u8::from(!is_healthy))),
+        Command::Cluster(options) => options.run(),
         Command::User { command } => command.run().map(|is_allowed| ExitCode::from(u8::from(!is_allowed))),
         Command::Dlq { command } => command.run(call).map(code),
     };

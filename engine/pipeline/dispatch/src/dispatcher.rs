@@ -242,8 +242,7 @@ impl Router {
         }
     }
 
-    /// Dispatches a single event on the slow path, which is used for load shedding, replication, table changes and flow
-    /// sets.
+    /// Dispatches a single event on the slow path, which is used for load shedding, table changes and flow sets.
     #[inline(never)]
     fn dispatch_slow(&mut self, event: Event, to: Destination, shedding: Option<Shedding>, now: Nanos) {
         if fault::drops(Stage::Dispatcher) {
@@ -252,14 +251,12 @@ impl Router {
         if fault::doubles(Stage::Dispatcher) {
             self.counters.add(Counter::DISPATCHED_REALTIME, 1);
         }
-        let replicated = self.replicated_destination(&event);
-        let to = replicated.unwrap_or(to);
         match shedding {
             // Events from sources with credit-based flow control are never shed.
             Some(shedding) if shedding.hits(&event) && !self.frames.slot(&event).is_reliable() => {
                 self.shed(event, to.link, shedding.reason, now);
             }
-            _ if self.previous_table.is_some() && replicated.is_none() => self.route_in_transition(event, to, now),
+            _ if self.previous_table.is_some() => self.route_in_transition(event, to, now),
             _ => self.deliver(event, to, now),
         }
     }
@@ -389,7 +386,6 @@ impl Agent for Dispatcher {
         let needs_slow_path = shedding.is_some()
             || state == State::Paused
             || router.previous_table.is_some()
-            || router.replicated.is_some()
             || fault::is_armed(Stage::Dispatcher);
         let resumed = router.drain_backlog(*arrived, cycle.now);
         let count = queue.take_turns(BURST, |lane, available| {
@@ -401,7 +397,7 @@ impl Agent for Dispatcher {
             if let Some(sampler) = sampler {
                 sampler.look(&run);
             }
-            router.follow_numbers(lane, count, cycle.now);
+            router.follow_numbers(table, lane, count, cycle.now);
             let extra = lane.take_extra(count, Event::extra_count);
             let is_slow = needs_slow_path || extra > 0;
             let moved = if is_slow { 0 } else { router.dispatch_run(table, lane, count) };

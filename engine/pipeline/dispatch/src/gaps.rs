@@ -9,6 +9,7 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::Counter;
 
 use super::dispatcher::Router;
+use super::topic_table::TopicTable;
 
 /// The ids that the engine makes are not sequential, and replayed or forwarded ones have been seen.
 #[inline(always)]
@@ -21,7 +22,13 @@ fn is_numbered(event: &Event) -> bool {
 impl Router {
     /// Follows the next `count` events of a lane.
     #[inline]
-    pub(super) fn follow_numbers(&mut self, lane: &spsc::Consumer<Event>, count: usize, now: Nanos) {
+    pub(super) fn follow_numbers(
+        &mut self,
+        table: &TopicTable,
+        lane: &spsc::Consumer<Event>,
+        count: usize,
+        now: Nanos,
+    ) {
         let Some(claimer) = &self.gaps else { return };
         let frames = &self.frames;
         self.numbered.fill(claimer, lane.peek(0..count), frames, is_numbered);
@@ -34,7 +41,10 @@ impl Router {
                 payload: Some(frames.view(event).payload()),
                 may_be_reboot: frames.is_datagram(event),
                 sender: frames.sender(event).address,
-                is_replicated: self.replicated_destination(event).is_some(),
+                is_replicated: self
+                    .replicated
+                    .as_ref()
+                    .is_some_and(|route| route.link == self.routes.of(table, event).link as usize),
             }
         };
         let repeated_count = claimer.table.ids().follow_each(keys, arrival_of, now);

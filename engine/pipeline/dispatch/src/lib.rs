@@ -33,7 +33,7 @@ pub use replicated::ReplicatedRoute;
 pub use sampler::{SAMPLED_TOPIC_BYTES, Sampler, TrafficSample};
 pub use senders::DroppedEvents;
 pub use spill::SpillPool;
-pub use topic_table::{TopicEntry, TopicTable, TopicTableCell, UnlistedTopics};
+pub use topic_table::{ReplicatedTopics, TopicEntry, TopicTable, TopicTableCell, UnlistedTopics};
 pub use unhandled::UnhandledEvents;
 pub use windows::{WindowLimits, WindowProfiles};
 

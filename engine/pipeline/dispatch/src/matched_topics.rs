@@ -5,8 +5,8 @@
 
 use std::cell::Cell;
 
-use eventstream_core::frame::Class;
 use eventstream_core::memory::{CACHE_LINE_BYTES, off_data_path};
+use eventstream_core::queue::Lane;
 
 use super::topic_table::{TopicMatch, TopicTable};
 
@@ -24,14 +24,14 @@ struct Slot {
     hash: u32,
     word: u32,
     /// `None` if the topic matches no entry.
-    class: Option<Class>,
+    lane: Option<Lane>,
     /// Zero if the slot is free.
     length: u8,
     name: [u8; NAME_BYTES],
 }
 
 const _: () = assert!(size_of::<Slot>() == CACHE_LINE_BYTES);
-const FREE: Slot = Slot { hash: 0, word: 0, class: None, length: 0, name: [0; NAME_BYTES] };
+const FREE: Slot = Slot { hash: 0, word: 0, lane: None, length: 0, name: [0; NAME_BYTES] };
 
 #[derive(Default)]
 pub(super) struct MatchedTopics(Vec<Cell<Slot>>);
@@ -49,7 +49,7 @@ impl MatchedTopics {
         let ways = &self.0[hash as usize % (SLOT_COUNT / WAYS) * WAYS..][..WAYS];
         for slot in ways.iter().map(Cell::get) {
             if slot.hash == hash && slot.name[..slot.length.into()] == *topic {
-                return slot.class.map(|class| TopicMatch { class, word: slot.word });
+                return slot.lane.map(|lane| TopicMatch { lane, word: slot.word });
             }
         }
         learn(ways, table, hash, topic)
@@ -59,8 +59,8 @@ impl MatchedTopics {
 #[cold]
 fn learn(ways: &[Cell<Slot>], table: &TopicTable, hash: u32, topic: &[u8]) -> Option<TopicMatch> {
     let found = table.find(hash, || topic);
-    let (word, class) = (found.map_or(0, |found| found.word), found.map(|found| found.class));
-    let mut slot = Slot { hash, word, class, length: topic.len() as u8, ..FREE };
+    let (word, lane) = (found.map_or(0, |found| found.word), found.map(|found| found.lane));
+    let mut slot = Slot { hash, word, lane, length: topic.len() as u8, ..FREE };
     if let Some(name) = slot.name.get_mut(..topic.len()) {
         name.copy_from_slice(topic);
         ways.iter().for_each(|way| slot = way.replace(slot));
@@ -70,7 +70,7 @@ fn learn(ways: &[Cell<Slot>], table: &TopicTable, hash: u32, topic: &[u8]) -> Op
 
 #[cfg(test)]
 mod tests {
-    use eventstream_core::frame::{Limits, Parser, Priority, Transport};
+    use eventstream_core::frame::{Class, Limits, Parser, Priority, Transport};
 
     use super::*;
     use crate::{TopicEntry, TopicTableCell, UnlistedTopics};

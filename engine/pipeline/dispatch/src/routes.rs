@@ -8,6 +8,7 @@
 
 use eventstream_core::frame::{Class, PRIORITY_MASK, Priority, UNNAMED_TOPICS};
 use eventstream_core::memory::{Event, Frames};
+use eventstream_core::queue::Lane;
 use eventstream_core::queue::picks::Picks;
 use eventstream_core::queue::spsc::Peek;
 
@@ -76,8 +77,8 @@ pub(super) struct Routes {
     frames: Frames,
     /// Routes for unconfigured topics, indexed by the three priority bits on the wire.
     unnamed: [Unnamed; 8],
-    /// The index of each class's first link, and its number of links.
-    pub workers: [(usize, usize); 3],
+    /// The index of each lane's first link, and its number of links.
+    pub workers: [(usize, usize); Lane::COUNT],
     pub matched: MatchedTopics,
 }
 
@@ -94,6 +95,8 @@ impl Routes {
             let dedup = if dedup[class as usize] { topic_word::DEDUP } else { 0 };
             Unnamed { workers: workers[class as usize], flags: dedup | if class == Class::Batch { window } else { 0 } }
         });
+        // The link to the cluster follows those of all classes.
+        let workers = std::array::from_fn(|lane| workers.get(lane).copied().unwrap_or((links.len(), 1)));
         Self { frames, unnamed, workers, matched: MatchedTopics::default() }
     }
 
@@ -107,7 +110,7 @@ impl Routes {
     #[inline(always)]
     fn by_match(&self, event: &Event, found: Option<TopicMatch>) -> Destination {
         match found {
-            Some(found) => self.in_class(event, found.class, found.word),
+            Some(found) => self.in_lane(event, found.lane, found.word),
             None => self.by_priority(event),
         }
     }
@@ -158,7 +161,7 @@ impl Routes {
             }
             None => self.by_priority(event),
             Some(record) if table.has_name(record, self.frames.view(event).topic_bytes()) => {
-                self.in_class(event, record.class, record.word)
+                self.in_lane(event, record.lane, record.word)
             }
             // Hash collision with a different topic.
             Some(_) => self.of(table, event),
@@ -172,8 +175,8 @@ impl Routes {
     }
 
     #[inline(always)]
-    fn in_class(&self, event: &Event, class: Class, word: u32) -> Destination {
-        pick_link(self.workers[class as usize], event, word)
+    fn in_lane(&self, event: &Event, lane: Lane, word: u32) -> Destination {
+        pick_link(self.workers[lane.index()], event, word)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The topic table is an immutable map from topic to class. It is read without locks and replaced atomically.
+//! The topic table is an immutable map from topic to lane. It is read without locks and replaced atomically.
 //!
 //! A lookup usually touches one cache line, which holds a bucket of two records. This matters because every line of a
 //! large table is a cache miss. The topic's bytes are only read if a record's hash matches, so unconfigured topics (the
@@ -9,7 +9,8 @@
 //! Separate hash and record arrays (two lines per event), a higher load factor and huge pages are no faster.
 //!
 //! Filters are tried in order if no name matches. That is the configuration's order, because it rejects a name that
-//! follows a filter for it. Each dispatcher [remembers](super::matched_topics) their results.
+//! follows a filter for it. Each dispatcher [remembers](super::matched_topics) their results. The cluster's
+//! filters precede all others, unless it spares the realtime topics.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use arc_swap::ArcSwap;
 use eventstream_core::frame::{Class, ClassOf, Parser, Priority, Shape, UNNAMED_TOPICS};
 use eventstream_core::memory::{CACHE_LINE_BYTES, Slab, prefetch};
+use eventstream_core::queue::Lane;
 use eventstream_core::runtime::lock;
 use eventstream_storage::TopicFilter;
 
@@ -31,6 +33,14 @@ pub struct UnlistedTopics {
     pub window: Option<WindowLimits>,
     /// Whether the engine has a log, which then gets the events of every priority.
     pub are_stored: bool,
+}
+
+/// The topics that go to the cluster.
+#[derive(Default)]
+pub struct ReplicatedTopics {
+    pub filters: Vec<TopicFilter>,
+    /// Whether realtime entries win over the filters, which then match all topics.
+    pub spares_realtime: bool,
 }
 
 /// A configured topic or filter.
@@ -53,14 +63,14 @@ pub(super) struct Record {
     /// The [`topic_word`]. The `NAMED` flag is always set, so zero marks an empty record.
     pub word: u32,
     length: u16,
-    pub class: Class,
+    pub lane: Lane,
     /// The topic name, if it fits inline. Otherwise, the first [`START_BYTES`] bytes of the name, followed by the
     /// offset of the remainder in `tails`.
     name: [u8; NAME_BYTES],
 }
 
 impl Record {
-    pub const NONE: Self = Self { hash: 0, word: 0, length: 0, class: Class::Batch, name: [0; NAME_BYTES] };
+    pub const NONE: Self = Self { hash: 0, word: 0, length: 0, lane: Lane::Replicated, name: [0; NAME_BYTES] };
 
     pub const fn is_empty(&self) -> bool {
         self.word == 0
@@ -92,9 +102,18 @@ const _: () = assert!(size_of::<Bucket>() == CACHE_LINE_BYTES && topic_word::NAM
 /// The result of a topic lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TopicMatch {
-    pub class: Class,
+    pub lane: Lane,
     /// The [`topic_word`] that is passed to the worker with each event.
     pub word: u32,
+}
+
+impl TopicMatch {
+    pub const fn class(self) -> Class {
+        match self.lane {
+            Lane::Class(class) => class,
+            Lane::Replicated => Class::Transactional,
+        }
+    }
 }
 
 /// Number of entries at which a table no longer fits in the L2 cache. Buckets are prefetched for tables of this size or
@@ -116,29 +135,47 @@ impl TopicTable {
     /// Builds a table. `parser` provides the process's topic hash, and `numbers` holds the topic numbers that persist
     /// across reloads.
     fn build(
-        entries: &[TopicEntry],
+        (ReplicatedTopics { filters: replicated, spares_realtime }, entries): (&ReplicatedTopics, &[TopicEntry]),
         parser: &Parser,
         numbers: &mut HashMap<String, u32>,
         windows: &WindowProfiles,
     ) -> Self {
-        let buckets = Slab::from_fn(Self::bucket_count(entries.len()), |_| Bucket([Record::NONE; BUCKET]));
+        let bucket_count = Self::bucket_count(replicated.len() + entries.len());
+        let buckets = Slab::from_fn(bucket_count, |_| Bucket([Record::NONE; BUCKET]));
         let mut table = Self { buckets, len: 0, tails: Box::default(), filters: Vec::new() };
         let mut tails = Vec::new();
-        for entry in entries {
-            let next = numbers.len() as u32 & topic_word::NUMBER;
-            let number = *numbers.entry(entry.name.clone()).or_insert(next);
+        // A name would win over the cluster's filters.
+        let is_local = |entry: &&TopicEntry| {
+            *spares_realtime
+                || entry.name.contains(['#', '+'])
+                || !replicated.iter().any(|filter| filter.matches(entry.name.as_bytes()))
+        };
+        let local = entries.iter().filter(is_local).map(|entry| {
             let flag = |is_set, flag| if is_set { flag } else { 0 };
             let window = entry.window.filter(|_| entry.class == Class::Batch);
             let window = window.and_then(|limits| windows.place_of(limits)).unwrap_or(0);
             let flags = window | flag(entry.dedup, topic_word::DEDUP) | flag(entry.strict, topic_word::STRICT);
-            if let Ok(filter) = TopicFilter::parse(&entry.name)
-                && filter.literal_prefix() != Some(&entry.name)
+            match entry.class {
+                Class::Transactional | Class::Batch if *spares_realtime => {
+                    (&*entry.name, Lane::Replicated, topic_word::DEDUP)
+                }
+                class => (&*entry.name, Lane::Class(class), flags),
+            }
+        });
+        let replicated = replicated.iter().map(|filter| (filter.as_str(), Lane::Replicated, topic_word::DEDUP));
+        let all: Vec<_> =
+            if *spares_realtime { local.chain(replicated).collect() } else { replicated.chain(local).collect() };
+        for (topic, lane, flags) in all {
+            let next = numbers.len() as u32 & topic_word::NUMBER;
+            let number = *numbers.entry(topic.to_owned()).or_insert(next);
+            if let Ok(filter) = TopicFilter::parse(topic)
+                && filter.literal_prefix() != Some(topic)
             {
                 let word = flags | topic_word::FILTERED | (number.wrapping_mul(UNNAMED_TOPICS) & topic_word::NUMBER);
-                table.filters.push((filter, TopicMatch { class: entry.class, word }));
+                table.filters.push((filter, TopicMatch { lane, word }));
                 continue;
             }
-            let bytes = entry.name.as_bytes();
+            let bytes = topic.as_bytes();
             let mut name = [0; NAME_BYTES];
             match name.get_mut(..bytes.len()) {
                 Some(whole) => whole.copy_from_slice(bytes),
@@ -150,7 +187,7 @@ impl TopicTable {
                 }
             }
             let (hash, length) = (parser.topic_hash(bytes), bytes.len() as u16);
-            table.insert(Record { hash, word: number | topic_word::NAMED | flags, length, class: entry.class, name });
+            table.insert(Record { hash, word: number | topic_word::NAMED | flags, length, lane, name });
         }
         Self { tails: tails.into(), ..table }
     }
@@ -222,7 +259,7 @@ impl TopicTable {
         let mut records =
             after.iter().chain(before).flat_map(|bucket| &bucket.0).take_while(|record| !record.is_empty());
         if let Some(record) = records.find(|record| record.hash == hash && self.has_name(record, topic())) {
-            return Some(TopicMatch { class: record.class, word: record.word });
+            return Some(TopicMatch { lane: record.lane, word: record.word });
         }
         let (_, found) = self.filters.iter().find(|(filter, _)| filter.matches(topic()))?;
         Some(TopicMatch { word: found.word | hash & (UNNAMED_TOPICS - 1), ..*found })
@@ -291,6 +328,7 @@ pub struct TopicTableCell {
     version: AtomicU64,
     windows: Arc<WindowProfiles>,
     unlisted: UnlistedTopics,
+    replicated: ReplicatedTopics,
     has_realtime: Arc<AtomicBool>,
     current: ArcSwap<TopicTable>,
     control: std::sync::Mutex<ControlState>,
@@ -310,14 +348,25 @@ struct ControlState {
 impl TopicTableCell {
     /// Creates the first table.
     pub fn new(entries: &[TopicEntry], unlisted: UnlistedTopics, parser: Parser) -> Arc<Self> {
+        Self::in_cluster(ReplicatedTopics::default(), entries, unlisted, parser)
+    }
+
+    /// Creates the first table of an engine that replicates some topics.
+    pub fn in_cluster(
+        replicated: ReplicatedTopics,
+        entries: &[TopicEntry],
+        unlisted: UnlistedTopics,
+        parser: Parser,
+    ) -> Arc<Self> {
         let (mut numbers, windows) = (HashMap::new(), WindowProfiles::default());
         windows.assign(&wanted(unlisted.window, entries));
-        let table = Arc::new(TopicTable::build(entries, &parser, &mut numbers, &windows));
+        let table = Arc::new(TopicTable::build((&replicated, entries), &parser, &mut numbers, &windows));
         let control = ControlState { parser, numbers, entries: entries.to_vec(), snapshots: vec![table.clone()] };
         Arc::new(Self {
             version: AtomicU64::new(0),
             windows: Arc::new(windows),
             unlisted,
+            replicated,
             has_realtime: Arc::new(has_realtime(entries).into()),
             current: ArcSwap::new(table),
             control: std::sync::Mutex::new(control),
@@ -330,18 +379,17 @@ impl TopicTableCell {
         let ControlState { parser, numbers, entries: current, snapshots } = &mut *control;
         // Switching tables waits for the queued events, and would delay the next real change.
         if current == entries {
-            return self.current.load().len();
+            return entries.len();
         }
         *current = entries.to_vec();
         self.windows.assign(&wanted(self.unlisted.window, entries));
-        let table = Arc::new(TopicTable::build(entries, parser, numbers, &self.windows));
-        let count = table.len();
+        let table = Arc::new(TopicTable::build((&self.replicated, entries), parser, numbers, &self.windows));
         snapshots.push(table.clone());
         self.has_realtime.store(has_realtime(entries), Ordering::Relaxed);
         self.current.store(table);
         // Release: pairs with the Acquire in `newer_than`.
         self.version.fetch_add(1, Ordering::Release);
-        count
+        entries.len()
     }
 
     /// Returns the window profiles that topic words refer to.
@@ -374,7 +422,7 @@ impl TopicTableCell {
     /// Returns the class that a dispatcher would assign to an event with this topic and frame shape. Do not call this
     /// on the hot path, because the first call on each thread allocates memory.
     pub fn class_of(&self, hash: u32, shape: Shape, topic: &[u8]) -> Class {
-        self.current.load().find(hash, || topic).map_or_else(|| self.class_by(shape.priority()), |found| found.class)
+        self.current.load().find(hash, || topic).map_or_else(|| self.class_by(shape.priority()), TopicMatch::class)
     }
 
     /// Returns the class of an unlisted topic's event.

@@ -108,6 +108,9 @@ impl Worker {
         if self.windows.is_some() || self.retries.as_ref().is_some_and(RetryQueue::holds_back) {
             self.defer(ring, count);
         }
+        if self.application.is_some() && self.output.is_replicated() {
+            self.skip_emitted(ring, count);
+        }
         self.handle(ring, count);
         self.trace(ring, started);
         self.complete_burst(ring, count, started, now);
@@ -184,7 +187,7 @@ impl Worker {
         let emitted_count = self.caller.emitted().since(0).count();
         let (outcome, before_in_log) = match self.burst.verdicts()[0] {
             Verdict::Done => (Outcome::Processed, self.output.as_log().map(|log| log.len() + emitted_count)),
-            Verdict::Discarded => (Outcome::Processed, None),
+            Verdict::Discarded | Verdict::Emitted => (Outcome::Processed, None),
             Verdict::Duplicate(_) => (Outcome::Duplicate, None),
             Verdict::Rejected(_) => (Outcome::DeadLettered(DeadLetterReason::Rejected.name()), None),
             Verdict::Dead(reason) => (Outcome::DeadLettered(reason.name()), None),

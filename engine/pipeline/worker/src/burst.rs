@@ -19,6 +19,8 @@ pub(super) enum Verdict {
     Done,
     /// The event is done, but is neither logged nor delivered.
     Discarded,
+    /// Another worker's handler has emitted the event, so it is done without a call.
+    Emitted,
     Duplicate(Original),
     /// The handler rejected the event with this message.
     Rejected(&'static str),

@@ -1,5 +1,8 @@
 //! The context of a handler call, and the outbox in which emitted events wait for the outcome of their input.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use eventstream_core::frame::{Class, FrameView, HEADER_BYTES, Limits, Parser, Priority, Shape, Transport};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::MalformedReason;
@@ -25,10 +28,9 @@ pub enum EmitError {
     Full,
     /// The topic is invalid, or the event exceeds the engine's `limits`.
     Malformed(MalformedReason),
-    /// The topic belongs to another stream than the input. In a tick, only one of the topic and the worker is
-    /// replicated.
+    /// The call would replace a replicated input with an event that is not replicated.
     OtherStream,
-    /// The input cannot be discarded, because its topic is replicated, or because the call is a tick.
+    /// The call is a tick, or the input is replicated and a node of the cluster has yet to be upgraded.
     CannotDiscard,
 }
 
@@ -40,8 +42,8 @@ impl EmitError {
             Self::Malformed(MalformedReason::LengthLimit) => "cannot emit an event that exceeds limits.frame_bytes",
             Self::Malformed(MalformedReason::TopicLimit) => "cannot emit to a topic that exceeds limits.topic_bytes",
             Self::Malformed(_) => "cannot emit to a topic that is empty, starts with $esc/, or has a wildcard or NUL",
-            Self::OtherStream => "cannot emit to a topic of another stream; check storage.streams and cluster.topics",
-            Self::CannotDiscard => "cannot discard an input in a tick, or on a topic in cluster.topics",
+            Self::OtherStream => "cannot replace a replicated input with an event outside cluster.topics",
+            Self::CannotDiscard => "cannot discard an input in a tick, or while a node of the cluster runs 0.6.0",
         }
     }
 }
@@ -56,7 +58,11 @@ pub struct HandlerContext<'a> {
     left_bytes: usize,
     is_end_of_batch: bool,
     is_last_tick: bool,
+    /// Whether the worker for replicated topics has emitted to another topic.
+    has_local_output: bool,
     pub(super) is_discarded: bool,
+    /// Number of calls of `emit` that have failed.
+    pub(super) failed_count: u64,
 }
 
 impl<'a> HandlerContext<'a> {
@@ -69,7 +75,9 @@ impl<'a> HandlerContext<'a> {
             left_bytes: EVENT_BYTES,
             is_end_of_batch,
             is_last_tick: false,
+            has_local_output: false,
             is_discarded: false,
+            failed_count: 0,
         }
     }
 
@@ -81,7 +89,9 @@ impl<'a> HandlerContext<'a> {
             left_bytes: CALL_BYTES,
             is_end_of_batch: true,
             is_last_tick,
+            has_local_output: false,
             is_discarded: false,
+            failed_count: 0,
         }
     }
 
@@ -89,13 +99,13 @@ impl<'a> HandlerContext<'a> {
     /// id, and reaches no handler.
     ///
     /// The event is discarded if the call panics, or if its input is not [`Done`](crate::Outcome::Done). Otherwise it
-    /// precedes the input in the same stream. It can repeat after a crash or a failover.
+    /// is stored before the input's id and ack count, in whichever stream. It can repeat after a crash or a failover.
     ///
     /// There is always space for 64 KiB per input, within 16 MiB per window or tick. An event takes its topic, its
     /// payload and 11 bytes.
     #[inline]
     pub fn emit(&mut self, topic: &str, payload: impl AsRef<[u8]>) -> Result<(), EmitError> {
-        self.push(topic.as_bytes(), payload.as_ref())
+        self.push(topic.as_bytes(), payload.as_ref()).inspect_err(|_| self.failed_count += 1)
     }
 
     #[inline]
@@ -106,8 +116,13 @@ impl<'a> HandlerContext<'a> {
         if bytes > self.left_bytes.min(outbox.left_bytes) {
             return Err(EmitError::Full);
         }
-        if outbox.streams.as_ref().is_some_and(|streams| !streams.allow(topic, self.input)) {
-            return Err(EmitError::OtherStream);
+        if let Some(replication) = &outbox.replication
+            && !replication.topics.iter().any(|filter| filter.matches(topic))
+        {
+            if self.is_discarded {
+                return Err(EmitError::OtherStream);
+            }
+            self.has_local_output = true;
         }
         let [high, low] = (topic.len() as u16).to_be_bytes();
         outbox.frames.push(self.index, [&[outbox.priority as u8, high, low], topic, payload]);
@@ -117,14 +132,18 @@ impl<'a> HandlerContext<'a> {
     }
 
     /// Discards the input if it is [`Done`](crate::Outcome::Done), so that only the emitted events are stored and
-    /// delivered. It is acknowledged once they are stored. Fails on a replicated topic.
+    /// delivered. It is acknowledged once they are stored. A replicated input needs replicated outputs.
     ///
-    /// The input's id is not in the log, so deduplication forgets it at a crash or a stop, but not at a takeover. An
-    /// input that fails or is shed is still dead-lettered with its payload, unless its topic is in `dlq.omit_payloads`.
+    /// Only a cluster logs the input's id. Otherwise deduplication forgets it at a crash or a stop, but not at a takeover.
+    /// An input that fails or is shed is still dead-lettered with its payload, unless its topic is in `dlq.omit_payloads`.
     #[inline]
     pub fn discard_input(&mut self) -> Result<(), EmitError> {
-        if self.input.is_none() || self.outbox.streams.as_ref().is_some_and(|streams| streams.is_replicated) {
+        let keeps_all = |replication: &Replication| !replication.is_upgraded.load(Ordering::Relaxed);
+        if self.input.is_none() || self.outbox.replication.as_ref().is_some_and(keeps_all) {
             return Err(EmitError::CannotDiscard);
+        }
+        if self.has_local_output {
+            return Err(EmitError::OtherStream);
         }
         self.is_discarded = true;
         Ok(())
@@ -149,28 +168,18 @@ impl<'a> HandlerContext<'a> {
     }
 }
 
-/// The topic filters that decide to which topics a worker can emit.
-pub(super) struct Streams {
-    pub named: Vec<Vec<TopicFilter>>,
-    pub replicated: Vec<TopicFilter>,
-    pub is_replicated: bool,
-}
-
-impl Streams {
-    fn allow(&self, topic: &[u8], input: Option<FrameView<'_>>) -> bool {
-        let has = |filters: &[TopicFilter], topic: &[u8]| filters.iter().any(|filter| filter.matches(topic));
-        let stream_of = |topic| self.named.iter().position(|filters| has(filters, topic));
-        has(&self.replicated, topic) == self.is_replicated
-            && input.is_none_or(|input| stream_of(input.topic_bytes()) == stream_of(topic))
-    }
+/// The facts that decide whether the worker for replicated topics can discard an input.
+pub(super) struct Replication {
+    pub topics: Vec<TopicFilter>,
+    /// Whether the raft log can hold an id without its event.
+    pub is_upgraded: Arc<AtomicBool>,
 }
 
 pub(super) struct Outbox {
     /// The emitted frames, tagged with the index of their input.
     pub frames: FrameQueue,
     parser: Parser,
-    /// `None` if the worker can emit to every topic.
-    streams: Option<Streams>,
+    replication: Option<Replication>,
     priority: Priority,
     left_bytes: usize,
     now: Nanos,
@@ -180,17 +189,24 @@ impl Outbox {
     /// Returns an outbox that has no memory, and accepts no event.
     pub fn closed() -> Self {
         let parser = parser(Limits { frame_bytes: 0, topic_bytes: 0 });
-        Self { frames: FrameQueue::default(), parser, streams: None, priority: Priority::Low, left_bytes: 0, now: 0 }
+        Self {
+            frames: FrameQueue::default(),
+            parser,
+            replication: None,
+            priority: Priority::Low,
+            left_bytes: 0,
+            now: 0,
+        }
     }
 
-    pub fn new(class: Class, limits: Limits, streams: Option<Streams>) -> Self {
+    pub fn new(class: Class, limits: Limits, replication: Option<Replication>) -> Self {
         let priority = match class {
             Class::Realtime => Priority::High,
             Class::Transactional => Priority::Medium,
             Class::Batch => Priority::Batch,
         };
         let frames = FrameQueue::with_capacity(OUTBOX_BYTES);
-        Self { frames, parser: parser(limits), streams, priority, ..Self::closed() }
+        Self { frames, parser: parser(limits), replication, priority, ..Self::closed() }
     }
 
     /// Reserves the space for a burst, a window or a tick. Returns the position of its first frame.

@@ -111,11 +111,13 @@ impl<'a> EventView<'a> {
         self.frames.peer(self.event)
     }
 
-    /// Returns the TCP connection number, or `None` for a datagram.
+    /// Returns the TCP connection number, or `None` for a datagram. On a replicated topic, it also depends on the node.
     #[inline]
     pub fn connection(&self) -> Option<u32> {
-        Some(self.event.connection())
-            .filter(|connection| ![0, FORWARDED].contains(connection) && !is_replay(*connection))
+        match self.event.connection() {
+            FORWARDED => self.frames.sender(self.event).connection(),
+            connection => (connection != 0 && !is_replay(connection)).then_some(connection),
+        }
     }
 
     /// Returns the attempt number: 1 for the first call, 2 for the first retry, and so on.

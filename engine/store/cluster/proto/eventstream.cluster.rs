@@ -4,7 +4,7 @@ pub struct Operation {
     #[prost(message, optional, tag = "1")]
     pub hello: ::core::option::Option<Hello>,
     /// The requested operation. If unset, only the node's state is returned.
-    #[prost(oneof = "operation::What", tags = "2, 3, 4, 5, 30, 31, 6, 20")]
+    #[prost(oneof = "operation::What", tags = "2, 3, 4, 5, 30, 31, 6, 20, 21")]
     pub what: ::core::option::Option<operation::What>,
 }
 /// Nested message and enum types in `Operation`.
@@ -36,7 +36,47 @@ pub mod operation {
         /// Reads committed entries from disk.
         #[prost(message, tag = "20")]
         Read(super::ReadRange),
+        /// Reads events from one of the node's replicated streams.
+        #[prost(message, tag = "21")]
+        ReadStream(super::ReadStream),
     }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadStream {
+    /// Empty for the main stream.
+    #[prost(string, tag = "1")]
+    pub stream: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub from: u64,
+    /// If set, only a checksum of the events before this offset is returned.
+    #[prost(uint64, tag = "3")]
+    pub checks_until: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StreamRead {
+    /// The offsets of `events`. Without events, `next` is the first offset from which the node has any again.
+    #[prost(uint64, tag = "1")]
+    pub first: u64,
+    #[prost(uint64, tag = "2")]
+    pub next: u64,
+    #[prost(uint32, tag = "3")]
+    pub epoch: u32,
+    #[prost(fixed32, tag = "4")]
+    pub salt: u32,
+    /// Records and blocks, as in a segment with this salt.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub events: ::prost::bytes::Bytes,
+    /// Whether retention has deleted the events before `next`.
+    #[prost(bool, tag = "6")]
+    pub is_expired: bool,
+    /// For a check: the checksum of the events from `first` to `next`.
+    #[prost(fixed32, tag = "7")]
+    pub checksum: u32,
+    /// For a check: whether those events are corrupt or missing, and whether no other node has a copy either.
+    #[prost(bool, tag = "8")]
+    pub is_corrupt: bool,
+    #[prost(bool, tag = "9")]
+    pub is_lost: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadRange {
@@ -97,7 +137,7 @@ pub struct NodeState {
     pub committed: u64,
     #[prost(uint64, tag = "5")]
     pub applied: u64,
-    /// The offset of the next event.
+    /// Number of applied events.
     #[prost(uint64, tag = "6")]
     pub next_offset: u64,
     /// The 99th percentile latency of the last 1,024 writes, including fdatasync, in microseconds.
@@ -112,6 +152,12 @@ pub struct NodeState {
     /// Number of dead letters that the node holds, if it knows.
     #[prost(uint64, optional, tag = "22")]
     pub dead_letters: ::core::option::Option<u64>,
+    /// The response to `read_stream`, which sets no other field.
+    #[prost(message, optional, tag = "23")]
+    pub stream_read: ::core::option::Option<StreamRead>,
+    /// Whether the node's streams still lack events that it has applied or skipped.
+    #[prost(bool, tag = "24")]
+    pub is_filling_streams: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Founding {
@@ -158,9 +204,11 @@ pub struct Membership {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RaftFrame {
-    /// The level to which the calling node supports user tags; see driver/user_tags.rs. It can rise during a call.
-    #[prost(uint32, tag = "3")]
-    pub user_support: u32,
+    /// The calling node's announcement, which can change during a call; see transport/hello.rs.
+    #[prost(bool, tag = "3")]
+    pub is_upgraded: bool,
+    #[prost(bool, tag = "4")]
+    pub is_followed: bool,
     #[prost(oneof = "raft_frame::Content", tags = "1, 2")]
     pub content: ::core::option::Option<raft_frame::Content>,
 }
@@ -294,9 +342,10 @@ pub struct Hello {
     /// The scope of event ids. Between nodes that both send it, it replaces `dedup.scope` in `settings`.
     #[prost(string, tag = "9")]
     pub id_scope: ::prost::alloc::string::String,
-    /// Set by every release after 0.6.0. Once the log may have user tags, a node without it is rejected.
-    #[prost(bool, tag = "10")]
-    pub supports_users: bool,
+    /// The node's assignment of topics to streams; see driver/layout.rs. Nodes of 0.6.0 send none, and are rejected once
+    /// the log has one.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub layout: ::prost::bytes::Bytes,
 }
 /// Generated client implementations.
 pub mod peer_client {

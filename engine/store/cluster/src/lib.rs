@@ -1,4 +1,4 @@
-//! The replicated stream: three or five nodes share one log, and an acknowledged event survives the loss of a node.
+//! Replication: three or five nodes share one log, and an acknowledged event survives the loss of a node.
 //!
 //! The core is deterministic: it has no threads, clocks, sockets or source of randomness. The caller feeds a [`Node`]
 //! the time, peer messages and disk results, and collects the messages to send and the [`Job`]s to run. A test can
@@ -43,5 +43,5 @@ pub mod transport;
 
 pub use eventstream_replica::*;
 pub use node::{
-    Age, AgreedGaps, Change, Claim, CommittedIds, Node, NodeOptions, Output, Place, Refused, Role, Stopped,
+    Age, AgreedGaps, Change, Claim, CommittedIds, Events, Node, NodeOptions, Output, Place, Refused, Role, Stopped,
 };

@@ -17,14 +17,16 @@ use raft::eraftpb::ConfChangeType;
 
 use crate::Directory;
 use crate::bootstrap;
-use crate::format::{Entry, FORMER_IDS_KEY, IDENTITY_FILE, Identity, Kind, Stamp, State, first_term};
+use crate::format::{
+    Entry, FORMER_IDS_KEY, IDENTITY_FILE, Identity, Kind, NewRuns, Stamp, State, StreamEnds, first_term, former_id_line,
+};
 use crate::log::{Archive, Log, LogOptions, OpenError, Unavailable};
 use crate::node::conf_change;
 use crate::random::random_number;
 
 /// Log options for recovery, which writes a few small entries and deletes nothing.
 const OPTIONS: LogOptions =
-    LogOptions { segment_bytes: 1 << 20, retention_bytes: u64::MAX, window_ns: u64::MAX, tail_bytes: 0 };
+    LogOptions { segment_bytes: 1 << 20, retention_bytes: u64::MAX, window_ns: u64::MAX, tail_bytes: 0, streams: None };
 
 /// An error that prevents a node from being recovered as a new cluster.
 #[derive(Debug, thiserror::Error)]
@@ -98,11 +100,15 @@ impl Survivor {
         &self.state
     }
 
-    /// Makes the node the only member of a new cluster. Future members will reach it at `address`.
-    pub fn recover(mut self, address: &str) -> Result<Identity, RecoveryError> {
+    /// Makes the node the only member of a new cluster. Future members will reach it at `address`. `stored` has the ends
+    /// of its streams, which may be beyond a log that has lost its last entries.
+    pub fn recover(mut self, address: &str, mut stored: StreamEnds) -> Result<Identity, RecoveryError> {
         let identity = Identity { cluster: random_number(), epoch: self.identity().epoch + 1, ..*self.identity() };
         let mut former_ids = self.state.positions.get(FORMER_IDS_KEY).cloned().unwrap_or_default();
-        former_ids.extend(format!("{:016x} {}\n", self.identity().cluster, self.state.tip.next_offset).bytes());
+        let mut ends = self.state.stream_ends();
+        stored.retain(|stream, end| *end > ends.get(stream).copied().unwrap_or(0));
+        ends.extend(stored.clone());
+        former_ids.extend(former_id_line(self.identity().cluster, &ends).bytes());
         // The bootstrap file would advertise the old cluster to new nodes.
         self.disk.remove(bootstrap::FILE)?;
         replace::replace(&Access::Default, &self.directory.join(IDENTITY_FILE), &identity.encode())?;
@@ -117,6 +123,13 @@ impl Survivor {
             let (index, data) = (self.log.tip().index + 1, change.write_to_bytes().map_err(io::Error::other)?.into());
             let entry = Entry { changes_members: true, index, term, data, ..Entry::default() };
             self.log.append(vec![entry], index);
+        }
+        if !stored.is_empty() {
+            let mut runs = NewRuns::default();
+            runs.streams.extend(stored.keys().map(|stream| (stream.clone(), 0, Vec::new())));
+            let (index, data) = (self.log.tip().index + 1, runs.encode(&mut stored).into());
+            let context = Stamp { kind: Kind::Runs, ..Stamp::default() }.encode().into();
+            self.log.append(vec![Entry { index, term, data, context, ..Entry::default() }], index);
         }
         let (index, data) = (self.log.tip().index + 1, State::encode_position(FORMER_IDS_KEY, &former_ids).into());
         let context = Stamp { kind: Kind::Position, ..Stamp::default() }.encode().into();

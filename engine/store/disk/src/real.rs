@@ -33,7 +33,7 @@ impl Disk for RealDisk {
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
             // Skip names that are not UTF-8: storage never creates them.
-            if entry.file_type()?.is_file()
+            if entry.file_type().map(|kind| kind.is_file() || kind.is_symlink())?
                 && let Ok(name) = entry.file_name().into_string()
             {
                 names.push(name);

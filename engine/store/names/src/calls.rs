@@ -83,6 +83,13 @@ pub struct Stamp {
     pub number: u64,
 }
 
+impl Stamp {
+    /// Returns the number that tells the cursor from the name's cursors in other streams. It is 0 for the first.
+    pub const fn tag(self) -> u8 {
+        self.number as u8
+    }
+}
+
 /// The leader's term and a count. It grows whenever the leader stops trusting a position's last holder.
 pub type Revision = (u64, u64);
 

@@ -67,6 +67,8 @@ pub enum Safeguard {
     HangingLeaderHandsOver,
     /// Raft is notified when a snapshot has been sent.
     SnapshotsAreReported,
+    /// A segment is deleted only once the streams have synced its events.
+    CutsFollowStreams,
 }
 
 #[cfg(not(feature = "fault-injection"))]

@@ -13,6 +13,7 @@
 mod failed;
 mod late_copies;
 mod numbers;
+mod pushing;
 mod resent;
 
 use std::collections::VecDeque;
@@ -25,10 +26,10 @@ use eventstream_cluster::driver::Request;
 use eventstream_cluster::format::Sequence;
 use eventstream_cluster::transport::{Forwarded, ForwardedEvents};
 use eventstream_cluster::{Claim, CommittedIds, Role};
-use eventstream_core::acks::{Ack, AckStatus, Ended, FORWARDED};
+use eventstream_core::acks::{Ack, AckStatus, Ended};
 use eventstream_core::dedup::IdKey;
-use eventstream_core::frame::{FLAG_ACK, FLAG_ID, ParsedFrame, Parser, Shape, UNNAMED_TOPICS};
-use eventstream_core::memory::{Event, FramePool, Peer, Route, TaggedFrame, off_data_path};
+use eventstream_core::frame::{FLAG_ID, ParsedFrame, Parser};
+use eventstream_core::memory::{Event, FramePool, off_data_path};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::agent::{Agent, AgentKind, Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;
@@ -38,7 +39,7 @@ use eventstream_metrics::{Counter, Counters};
 use self::failed::FailedIds;
 use self::late_copies::LateCopies;
 use self::resent::ReceiptCheck;
-use super::batch::{EXPIRED, EncodedStatus, body_of, encode_status};
+use super::batch::{EXPIRED, EncodedStatus, OVER_LIMITS, encode_status};
 use super::id_scope::IdScope;
 use super::link::{NodeLink, PipelineState};
 use super::promise::Answers;
@@ -52,6 +53,8 @@ const OPEN_MAX: usize = 32;
 /// Delay before an event is retried. A retry is needed if there was no capacity, or if an earlier event with the same
 /// ID is still in flight.
 const RETRY_NS: Nanos = 1_000_000;
+/// The delay in the second case while no event completes. The earlier one may be waiting for its entry to fill.
+const QUIET_RETRY_NS: Nanos = 50_000_000;
 
 /// The parameters for creating an [`Admission`] agent.
 pub struct AdmissionSpec {
@@ -91,9 +94,8 @@ struct OpenBatch {
     /// Number of events that have not completed.
     left: usize,
     is_claiming: bool,
-    /// The time at which to repeat the duplicate check for events that are waiting on an earlier event with the same
-    /// ID.
-    claim_at: Nanos,
+    /// The time of the last duplicate check. It is repeated for events that wait for an earlier one with the same ID.
+    claimed_at: Nanos,
 }
 
 impl OpenBatch {
@@ -136,11 +138,13 @@ pub struct Admission {
     waiting: Arc<AtomicU64>,
     counters: Counters,
     now: Nanos,
+    /// The last time at which an event completed.
+    completed_at: Nanos,
 }
 
 impl Admission {
     pub fn new(spec: AdmissionSpec) -> Self {
-        spec.pool.keep_user_per_event();
+        spec.pool.keep_peer_per_event();
         let places = spec.places;
         Self {
             claims: Answers::new(spec.waker.clone()),
@@ -157,6 +161,7 @@ impl Admission {
             waiting: Arc::default(),
             counters: Counters::default(),
             now: 0,
+            completed_at: 0,
             spec,
         }
     }
@@ -185,7 +190,8 @@ impl Admission {
         // A claim can be more recent than the status.
         let is_elected = pipeline.term() > status.term && status.failure.is_none();
         let is_leading = is_elected || is_leader && pipeline.term() == status.term;
-        pipeline.is_leading.store(is_leading, Ordering::Relaxed);
+        pipeline.is_leading.store(is_leading && !status.awaits_layout, Ordering::Relaxed);
+        pipeline.is_upgraded.store(status.is_upgraded, Ordering::Relaxed);
     }
 
     /// Starts processing newly arrived batches. Returns the number of events in them.
@@ -197,9 +203,7 @@ impl Admission {
             && let Some(forwarded) = self.forwarded.as_mut().and_then(ForwardedEvents::try_recv)
         {
             let mut frames = Vec::new();
-            let is_valid = self.spec.parser.datagram(&forwarded.events, &mut frames).is_ok();
-            let sizes = frames.iter().map(|frame| TaggedFrame::slot_bytes(body_of(&forwarded.events, frame)));
-            if !is_valid || sizes.sum::<usize>() > self.spec.pool.slot_bytes() {
+            if self.spec.parser.without_limits().datagram(&forwarded.events, &mut frames).is_err() {
                 let bytes = forwarded.events.len();
                 tracing::error!(
                     target: LOG_TARGET,
@@ -212,10 +216,11 @@ impl Admission {
             }
             let status = self.spec.node.get().map(|handle| handle.status());
             let mut sources = EventSources::decode(&forwarded.sources);
-            if !status.as_ref().is_some_and(|status| status.stores_users) {
+            if !status.as_ref().is_some_and(|status| status.is_upgraded) {
                 sources.clear_users();
             }
-            let term = status.filter(|status| status.role == Role::Leader).map(|status| status.term);
+            let term =
+                status.filter(|status| status.role == Role::Leader && !status.awaits_layout).map(|status| status.term);
             let events = frames.len();
             self.counters.add(Counter::EVENTS_FROM_NODES, events as u64);
             count += events;
@@ -238,15 +243,30 @@ impl Admission {
                 statuses: vec![EncodedStatus::default(); events],
                 left: events,
                 is_claiming: false,
-                claim_at: 0,
+                claimed_at: 0,
             };
             if term.is_some() {
+                self.reject_large_events(&mut batch);
                 self.receive_ids(&mut batch);
             }
             self.open.push_back(batch);
             if term.is_some() { self.claim(self.open.len() - 1) } else { self.return_batch(self.open.len() - 1) }
         }
         count
+    }
+
+    /// Returns the events that only another node's limits allow.
+    fn reject_large_events(&mut self, batch: &mut OpenBatch) {
+        let limits = self.spec.parser.limits();
+        for event in 0..batch.frames.len() {
+            let ParsedFrame { length, shape, .. } = batch.frames[event];
+            if length > limits.frame_bytes || shape.topic_length() > limits.topic_bytes {
+                batch.end(event, OVER_LIMITS);
+                self.waiting_events -= 1;
+                self.counters.add(Counter::EVENTS_RETURNED, 1);
+                self.counters.add(Counter::NODE_EVENTS_ENDED, 1);
+            }
+        }
     }
 
     /// Claims the IDs of a batch's events in order to detect duplicates. Events without an ID are not checked.
@@ -284,7 +304,7 @@ impl Admission {
                 continue;
             };
             batch.is_claiming = false;
-            batch.claim_at = self.now + RETRY_NS;
+            batch.claimed_at = self.now;
             let arrival = batch.forwarded.as_ref().map(|forwarded| forwarded.arrival);
             let mut failed = Vec::new();
             let (mut duplicates, mut expired, mut is_leading) = (0, 0, true);
@@ -339,80 +359,12 @@ impl Admission {
         self.counters.add(Counter::NODE_EVENTS_ENDED, waiting.len() as u64);
     }
 
-    /// Passes admitted events to the worker, one batch at a time.
-    fn push(&mut self) -> usize {
-        let mut count = 0;
-        for at in 0..self.open.len() {
-            let batch = &self.open[at];
-            let Some(forwarded) = &batch.forwarded else { continue };
-            if !forwarded.is_wanted() {
-                self.return_batch(at);
-                continue;
-            }
-            let admitted: Vec<usize> = batch.progress.at(Stage::Admitted).collect();
-            // Later batches from the same node must not overtake a batch that is still being checked.
-            if batch.is_claiming || batch.receipt_check != ReceiptCheck::Done {
-                break;
-            }
-            if !admitted.is_empty() {
-                if !self.push_events(at, &admitted) {
-                    break;
-                }
-                count += admitted.len();
-            }
-        }
-        count
-    }
-
-    /// Passes the given events of one batch to the worker. Returns `false` if there is no capacity for them yet.
-    fn push_events(&mut self, at: usize, admitted: &[usize]) -> bool {
-        let Self { spec, open, places, free, .. } = self;
-        let (batch, count) = (&mut open[at], admitted.len());
-        let is_other_term = spec.pipeline.term() != batch.progress.term() && free.len() < places.len();
-        if is_other_term || free.len() < count || spec.ring.room(count) < count {
-            return false;
-        }
-        let (Some(forwarded), Some(mut slot)) = (&batch.forwarded, spec.pool.acquire()) else { return false };
-        spec.pipeline.set_term(batch.progress.term());
-        let bytes = spec.pool.bytes_mut(&mut slot);
-        let mut position = 0;
-        let mut offsets = Vec::with_capacity(count);
-        let ordinals = free.split_off(free.len() - count);
-        let (without_ids, mut sequences) = (batch.without_ids(), spec.pipeline.sequences());
-        // The lowest ordinals are used first, so the table grows only with the number of events in flight.
-        let length = sequences.len().max(places.len() - free.len());
-        sequences.resize(length, None);
-        for (event, ordinal) in admitted.iter().zip(&ordinals) {
-            let numbered = batch.sequence.zip(without_ids.binary_search(event).ok());
-            sequences[*ordinal as usize] = numbered.map(|(sequence, index)| sequence.event(index as u32));
-            places[*ordinal as usize] = (batch.number, *event as u32);
-            let body = body_of(&forwarded.events, &batch.frames[*event]);
-            let tagged = TaggedFrame { body, user: batch.sources.get(*event).user, ordinal: *ordinal };
-            offsets.push(tagged.write(bytes, &mut position));
-            batch.progress.set(*event, Stage::AtWorker);
-        }
-        let mut maker = spec.pool.seal(slot, count as u32, self.now, Peer::NONE);
-        for (event, offset) in admitted.iter().zip(offsets) {
-            let frame = &batch.frames[*event];
-            let shape = Shape::new(frame.shape.head() | FLAG_ACK, frame.shape.topic_length());
-            let topic = frame.topic_hash & (UNNAMED_TOPICS - 1);
-            let route = Route { shape, topic, connection: FORWARDED, arrival_delta_ns: 0 };
-            let pushed = spec.ring.push(maker.make(offset, frame.length, route));
-            debug_assert!(pushed.is_ok(), "capacity was checked for all events");
-        }
-        drop(maker);
-        spec.ring.publish();
-        self.waiting_events -= count as u64;
-        self.counters.add(Counter::NODE_EVENTS_ADMITTED, count as u64);
-        true
-    }
-
     /// Processes the acks from the worker and the dead letter agent.
     fn process_acks(&mut self) -> usize {
         let mut count = 0;
         for link in 0..self.spec.acks.len() {
             while let Some(Ack { ordinal, told, .. }) = self.spec.acks[link].take() {
-                count += 1;
+                (count, self.completed_at) = (count + 1, self.now);
                 self.free.push(ordinal);
                 let (number, event) = self.places[ordinal as usize];
                 let at = self.index_of(number);
@@ -455,11 +407,19 @@ impl Admission {
         }
     }
 
+    /// Returns the time at which a batch's duplicate check must be repeated, if it must.
+    fn claim_due_at(&self, batch: &OpenBatch) -> Option<Nanos> {
+        let waits =
+            batch.forwarded.is_some() && !batch.is_claiming && batch.progress.at(Stage::Unclaimed).next().is_some();
+        // The check may have been made just before the completion.
+        let has_progressed = self.completed_at + RETRY_NS >= batch.claimed_at;
+        waits.then_some(batch.claimed_at + if has_progressed { RETRY_NS } else { QUIET_RETRY_NS })
+    }
+
     fn claim_again(&mut self) {
         for at in 0..self.open.len() {
             let batch = &self.open[at];
-            let is_due = batch.forwarded.is_some() && !batch.is_claiming && batch.claim_at <= self.now;
-            if is_due && batch.progress.at(Stage::Unclaimed).next().is_some() {
+            if self.waiting_events > 0 && self.claim_due_at(batch).is_some_and(|due| due <= self.now) {
                 self.claim(at);
             }
         }
@@ -485,6 +445,7 @@ impl Agent for Admission {
             self.answer();
             self.release();
             self.follow_leadership();
+            self.spec.pipeline.set_urgent(self.open.len() >= OPEN_MAX || self.spec.pipeline.is_closed());
             work
         })
     }
@@ -498,7 +459,13 @@ impl Agent for Admission {
     }
 
     fn blocking(&self) -> Blocking {
-        let waits = self.waiting_events > 0 || !self.releases.is_empty();
-        if waits { Blocking::Until(self.now + RETRY_NS) } else { Blocking::Allowed }
+        let waiting = self.open.iter().filter(|batch| self.waiting_events > 0 && batch.forwarded.is_some());
+        let due_at = waiting.filter_map(|batch| {
+            let is_held =
+                batch.receipt_check != ReceiptCheck::Done || batch.progress.at(Stage::Admitted).next().is_some();
+            if is_held { Some(self.now + RETRY_NS) } else { self.claim_due_at(batch) }
+        });
+        let release_at = (!self.releases.is_empty()).then_some(self.now + RETRY_NS);
+        due_at.chain(release_at).min().map_or(Blocking::Allowed, Blocking::Until)
     }
 }

@@ -15,6 +15,9 @@ pub const BATCH_SLOT_BYTES: usize = 2 * BATCH_BYTES;
 /// The leader sends this status only to nodes that report the age of their events. Clients never receive it.
 pub(crate) const EXPIRED: AckStatus = AckStatus { status: 0, reason: 1 };
 
+/// The status of an event that exceeds the leader's `limits`. The forwarding node dead-letters it too.
+pub(crate) const OVER_LIMITS: AckStatus = AckStatus { status: 0, reason: 2 };
+
 /// Appends a frame. The argument excludes the frame's length field.
 pub(crate) fn push_frame(batch: &mut Vec<u8>, body: &[u8]) {
     batch.extend_from_slice(&(body.len() as u32).to_be_bytes());

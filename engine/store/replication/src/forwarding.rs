@@ -2,11 +2,13 @@
 //! publishers when the leader responds.
 //!
 //! - **Thread**: the replication runner.
-//! - **Input**: one ring from each dispatcher, and the leader's responses.
+//! - **Input**: one ring from each dispatcher, the feeds of [emitted](super::emitted) events, and the leader's responses.
 //! - **Output**: batches for the leader, and acks.
 //! - **Overload**: stops reading the rings while the unacknowledged events exceed `cluster.buffer_bytes`.
 //! - **Invariant**: every event that is read either gets a response from a leader or is dead-lettered locally. An event
 //!   is dead-lettered if no leader responds during shutdown, or if it waited too long for the leader to check its id.
+
+mod abandoning;
 
 use std::collections::VecDeque;
 use std::num::NonZeroU16;
@@ -15,25 +17,27 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use eventstream_cluster::driver::Request;
 use eventstream_cluster::transport::Arrival;
 use eventstream_core::acks::{self, AckRequest, AckSender, AckStatus, Ended, REPLAY};
-use eventstream_core::dead_letter::{DeadLetterSender, Sent};
+use eventstream_core::dead_letter::DeadLetterSender;
 use eventstream_core::dedup::Claimer;
-use eventstream_core::frame::{Class, FLAG_ACK, FLAG_ID, ParsedFrame, Parser, Shape};
-use eventstream_core::memory::{Event, FramePool, Frames, Peer, Releaser, Route, TaggedFrame, off_data_path};
+use eventstream_core::frame::{Class, FLAG_ID, Parser};
+use eventstream_core::memory::{Event, FramePool, Frames, Peer, Releaser, off_data_path};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::rest::BLOCK_MAX_NS;
 use eventstream_core::runtime::waker::Waker;
 use eventstream_core::runtime::{State, StateCell};
-use eventstream_metrics::{Counter, Counters, DeadLetterReason};
+use eventstream_metrics::{Counter, Counters};
 use eventstream_storage::format::rows::FramePrinter;
+use eventstream_storage::{LogConsumer, LogOutcome};
 
-use super::batch::{BATCH_BYTES, EXPIRED, body_of, decode_status, frame_bytes, frames_of, push_frame};
+use super::batch::{BATCH_BYTES, EXPIRED, OVER_LIMITS, decode_status, frame_bytes, frames_of, push_frame};
+use super::emitted::{EmittedFeeds, Origin};
 use super::input_clock::{Date, InputClock};
 use super::link::{NodeLink, PipelineState};
+use super::pacing::FORWARDING;
 use super::promise::Answers;
 use super::sources::{EventSource, EventSources};
 
@@ -47,14 +51,23 @@ const RETRY_NS: Nanos = 1_000_000;
 /// Maximum age difference between the events in a batch. Every event in a batch is assigned the arrival time of the
 /// first event.
 const BATCH_SPAN_NS: Nanos = 100_000_000;
-/// The explanation stored in the dead letter of an expired event.
-const EXPIRED_TEXT: &str =
-    "timed out waiting for the cluster's leader to check the event's id; the event may already be in the stream";
+/// The statuses with which a leader rejects an event, and the explanations in the dead letters.
+const REJECTIONS: [(AckStatus, &str); 2] = [
+    (
+        EXPIRED,
+        "timed out waiting for the cluster's leader to check the event's id; the event may already be in the stream",
+    ),
+    (OVER_LIMITS, "the event exceeds the limits of the cluster's leader; raise them on all nodes, and replay it"),
+];
 
 /// The parameters for creating a [`Forwarding`] agent.
 pub struct ForwardingSpec {
     /// The input rings, one per dispatcher.
     pub rings: Vec<spsc::Consumer<Event>>,
+    /// The feeds from the workers of an application.
+    pub emitted: Vec<LogConsumer>,
+    /// Whether the leader runs an application, which may ask for an event's sender.
+    pub needs_senders: bool,
     pub frames: Frames,
     pub node: NodeLink,
     pub pipeline: PipelineState,
@@ -90,25 +103,40 @@ struct Batch<F = Bytes> {
     date: Date,
     /// Whether the events are replays of dead letters that failed, which the leader must handle despite their ids.
     is_replay: bool,
-    /// Whether the leader rejected these events as too old.
-    is_expired: bool,
+    /// The reason why the leader has rejected these events.
+    rejection: Option<&'static str>,
+    /// Present if a worker has emitted these events.
+    origin: Option<Origin>,
+    /// Whether a publisher waits for one of them.
+    is_awaited: bool,
 }
 
 impl Batch<Vec<u8>> {
+    fn push(&mut self, body: &[u8], source: EventSource, request: Option<AckRequest>) {
+        self.sources.push(self.requests.len(), source);
+        self.is_awaited |= request.is_some();
+        self.requests.push(request);
+        self.without_id += u32::from(body[0] & FLAG_ID == 0);
+        push_frame(&mut self.frames, body);
+    }
+
     fn close(self) -> Batch {
-        let Self { frames, sources, requests, without_id, date, is_replay, is_expired } = self;
-        Batch { frames: frames.into(), sources, requests, without_id, date, is_replay, is_expired }
+        let Self { frames, sources, requests, without_id, date, is_replay, rejection, origin, is_awaited } = self;
+        Batch { frames: frames.into(), sources, requests, without_id, date, is_replay, rejection, origin, is_awaited }
     }
 }
 
 /// The agent that forwards replicated events to the leader.
 pub struct Forwarding {
     spec: ForwardingSpec,
+    emitted: EmittedFeeds,
     releaser: Releaser,
     printer: FramePrinter,
     filling: Batch<Vec<u8>>,
     /// The time from which `filling` is sent even if many batches are outstanding.
     close_at: Nanos,
+    /// The time at which the previous batch was closed.
+    closed_at: Nanos,
     /// Batches that the node has not accepted yet, oldest first.
     queued: VecDeque<Batch>,
     input_clock: InputClock,
@@ -133,14 +161,16 @@ pub struct Forwarding {
 }
 
 impl Forwarding {
-    pub fn new(spec: ForwardingSpec) -> Self {
+    pub fn new(mut spec: ForwardingSpec) -> Self {
         spec.pool.keep_user_per_event();
         Self {
+            emitted: EmittedFeeds::new(std::mem::take(&mut spec.emitted)),
             releaser: Releaser::new(spec.frames.clone()),
             answers: Answers::new(spec.waker.clone()),
             spec,
             filling: Batch::default(),
             close_at: 0,
+            closed_at: 0,
             queued: VecDeque::new(),
             input_clock: InputClock::default(),
             log_time_ns: 0,
@@ -205,32 +235,71 @@ impl Forwarding {
             || date.clock_ns.abs_diff(self.filling.date.clock_ns) > BATCH_SPAN_NS;
         if is_over && !self.filling.requests.is_empty() {
             self.queued.push_back(std::mem::take(&mut self.filling).close());
+            self.closed_at = self.now;
         }
         if self.filling.requests.is_empty() {
             self.filling.date = date;
             self.filling.is_replay = is_replay;
             self.close_at = self.now + BATCH_SPAN_NS;
         }
+        let (frames, receiver) = (&self.spec.frames, self.spec.receiver);
+        let is_replayed = acks::is_replay(event.connection());
+        let mut source = self.filling.sources.last();
         if event.shape().has(FLAG_ID) {
-            let frames = &self.spec.frames;
             let is_shared = |gaps: &Claimer| Some(gaps.table.ids().has_unreplicated(&gaps.key(event, frames)?));
             let has_unreplicated = self.spec.gaps.as_ref().and_then(is_shared) == Some(true);
-            let receiver = frames.is_datagram(event).then_some(self.spec.receiver);
-            let is_replayed = acks::is_replay(event.connection());
-            let source = EventSource { user: frames.user(event), receiver, is_replayed, has_unreplicated };
-            self.filling.sources.push(self.filling.requests.len(), source);
+            let receiver = frames.is_datagram(event).then_some(receiver);
+            source = EventSource { user: frames.user(event), receiver, is_replayed, has_unreplicated, ..source };
         }
-        self.filling.requests.push(self.spec.acks.request(event, &self.spec.frames));
-        self.filling.without_id += u32::from(!event.shape().has(FLAG_ID));
-        push_frame(&mut self.filling.frames, body);
+        if self.spec.needs_senders {
+            // Each node counts its connections from the same number.
+            let connection = event.connection().wrapping_add(u32::from(receiver.get()).wrapping_mul(0x9e37_79b9));
+            let is_tcp = event.connection() != 0 && !is_replayed;
+            source.sender = if is_tcp { Peer::of_connection(connection) } else { frames.sender(event) };
+        }
+        self.filling.push(body, source, self.spec.acks.request(event, frames));
         self.held_bytes += bytes;
         self.held_events += 1;
+    }
+
+    /// Queues the events that workers have emitted. They are sent at once, because inputs may wait for them.
+    fn read_emitted(&mut self, date: Date) -> usize {
+        let (mut batch, source) =
+            (Batch::<Vec<u8>>::default(), EventSource { sender: Peer::HANDLER, ..EventSource::default() });
+        let count = self.emitted.take(|origin, body| {
+            if batch.origin != Some(origin) || batch.frames.len() + frame_bytes(body.len()) > BATCH_BYTES {
+                let next = Batch { date, origin: Some(origin), is_awaited: true, ..Batch::default() };
+                let full = std::mem::replace(&mut batch, next);
+                self.queued.extend(full.origin.map(|_| full.close()));
+            }
+            batch.push(body, source, None);
+            self.held_bytes += frame_bytes(body.len());
+        });
+        self.queued.extend(batch.origin.map(|_| batch.close()));
+        self.held_events += count as u64;
+        count
     }
 
     fn close_batch(&mut self) {
         if !self.filling.requests.is_empty() {
             self.queued.push_back(std::mem::take(&mut self.filling).close());
+            self.closed_at = self.now;
         }
+    }
+
+    /// Returns the time at which the batch that is being filled is sent, unless it becomes full first.
+    fn due_at(&self) -> Option<Nanos> {
+        // A batch that a later one has overtaken is waiting for a retry, and is no sign of load. Nor is one that waits
+        // for the leader to fill an entry.
+        let recent = self.sent.iter().rev().take(SMALL_BATCHES).map_while(Option::as_ref);
+        let outstanding = recent.filter(|batch| batch.is_awaited || !self.spec.node.has_leader()).count();
+        let due_at = if !self.filling.is_awaited && self.spec.state.get() != State::Draining {
+            FORWARDING.due_at(self.closed_at, self.spec.node.is_followed()).min(self.close_at)
+        } else {
+            0
+        };
+        let is_congested = outstanding + self.queued.len() >= SMALL_BATCHES;
+        (!self.filling.requests.is_empty()).then_some(if is_congested { self.close_at } else { due_at })
     }
 
     /// Submits queued batches to the node until its queue is full.
@@ -272,13 +341,13 @@ impl Forwarding {
 
     fn end(&mut self, batch: Batch, answer: &[u8]) -> usize {
         let events = batch.requests.len();
-        let mut expired = Batch::<Vec<u8>> { is_expired: true, ..Batch::default() };
+        let rejecting =
+            |(_, text)| Batch::<Vec<u8>> { rejection: Some(text), origin: batch.origin, ..Batch::default() };
+        let mut rejected = REJECTIONS.map(rejecting);
         for (event, (request, frame)) in batch.requests.into_iter().zip(frames_of(&batch.frames)).enumerate() {
             let status = decode_status(answer, event);
-            if status == EXPIRED {
-                expired.frames.extend_from_slice(frame);
-                expired.sources.push(expired.requests.len(), batch.sources.get(event));
-                expired.requests.push(request);
+            if let Some(index) = REJECTIONS.iter().position(|(rejection, _)| *rejection == status) {
+                rejected[index].push(&frame[frame_bytes(0)..], batch.sources.get(event), request);
             } else if let Some(request) = request {
                 let has_moved =
                     request.replayed().is_some() && status.ended() == Ended::DeadLettered && !status.is_duplicate();
@@ -286,124 +355,20 @@ impl Forwarding {
                 self.spec.acks.acknowledge(request, status);
             }
         }
-        let forwarded = events - expired.requests.len();
-        self.counters.add(Counter::EVENTS_FORWARDED, forwarded as u64);
-        self.forget(batch.frames.len() - expired.frames.len(), forwarded);
-        if forwarded < events {
-            self.abandoned.push_back((expired.close(), 0));
+        let (mut forwarded, mut bytes) = (events, batch.frames.len());
+        for rejected in rejected.into_iter().filter(|rejected| !rejected.requests.is_empty()) {
+            (forwarded, bytes) = (forwarded - rejected.requests.len(), bytes - rejected.frames.len());
+            self.abandoned.push_back((rejected.close(), 0));
         }
+        self.counters.add(Counter::EVENTS_FORWARDED, forwarded as u64);
+        self.forget(bytes, forwarded);
+        batch.origin.into_iter().for_each(|origin| self.emitted.end(origin, forwarded, LogOutcome::Durable));
         events
     }
 
     fn forget(&mut self, bytes: usize, events: usize) {
         self.held_bytes -= bytes;
         self.held_events -= events as u64;
-    }
-
-    /// During a drain, requests a leadership transfer, and abandons the events that no leader confirms in time.
-    fn drain(&mut self) {
-        let ForwardingSpec { state, node, drain_wait_ns, .. } = &self.spec;
-        if state.get() != State::Draining {
-            // TCP senders that wait for a quorum can only be read once the earlier events are out of the way.
-            if state.is_overdue() && !node.has_leader() {
-                self.abandon_all();
-            }
-            return;
-        }
-        self.spec.pipeline.set_closed(self.held_events == 0);
-        let began_at = *self.drain_began_at.get_or_insert_with(|| {
-            // If the node's queue is full, it transfers leadership when it stops instead.
-            let _ = node.get().map(|handle| handle.ask(Request::HandOver));
-            self.now
-        });
-        // A leader may still commit what it has received, which a replay of the dead letters would then repeat.
-        let timeout_ns = if node.has_leader() { drain_wait_ns * 5 / 2 } else { *drain_wait_ns };
-        if self.now >= began_at.max(self.progress_at) + timeout_ns || node.is_cut_off() {
-            self.abandon_all();
-        } else if state.is_overdue() && self.now >= began_at + drain_wait_ns {
-            self.abandon_unsent();
-        }
-    }
-
-    fn abandon_all(&mut self) {
-        self.abandoned.extend(self.sent.iter_mut().filter_map(Option::take).map(|batch| (batch, 0)));
-        self.abandon_unsent();
-    }
-
-    fn abandon_unsent(&mut self) {
-        self.spec.dead_letters.lift_budget();
-        self.close_batch();
-        self.abandoned.extend(self.queued.drain(..).map(|batch| (batch, 0)));
-    }
-
-    /// Dead-letters the events for which no response from a leader is expected any more.
-    fn dead_letter_abandoned(&mut self) -> usize {
-        let mut count = 0;
-        while let Some((mut batch, from)) = self.abandoned.pop_front() {
-            let dead_lettered_count = self.dead_letter_from(&mut batch, from);
-            count += dead_lettered_count;
-            if from + dead_lettered_count < batch.requests.len() {
-                self.abandoned.push_front((batch, from + dead_lettered_count));
-                break;
-            }
-            self.forget(batch.frames.len(), 0);
-        }
-        self.spec.dead_letters.publish();
-        count
-    }
-
-    /// Dead-letters as many events from `batch` as fit, starting at index `from`. Returns the number of events
-    /// dead-lettered.
-    fn dead_letter_from(&mut self, batch: &mut Batch, from: usize) -> usize {
-        let count = self.spec.dead_letters.fits(batch.requests.len() - from, self.now);
-        let slot = if count > 0 { self.spec.pool.acquire() } else { None };
-        let Some(mut slot) = slot else { return 0 };
-        let (mut frames, requests) = (Vec::new(), &mut batch.requests[from..from + count]);
-        // This cannot fail, because the frames were already parsed at ingest.
-        let _ = self.spec.parser.datagram(&batch.frames, &mut frames);
-        let frames = &mut frames[from..from + count];
-        let bytes = self.spec.pool.bytes_mut(&mut slot);
-        let mut position = 0;
-        for (index, (frame, request)) in (from..).zip(frames.iter_mut().zip(&*requests)) {
-            let ordinal = request.as_ref().map_or(0, AckRequest::ordinal);
-            let user = batch.sources.get(index).user;
-            let tagged = TaggedFrame { body: body_of(&batch.frames, frame), user, ordinal };
-            frame.offset = tagged.write(bytes, &mut position);
-        }
-        let mut maker = self.spec.pool.seal(slot, count as u32, self.now, Peer::NONE);
-        let make = |(frame, request): (&ParsedFrame, &Option<AckRequest>)| {
-            let flag = if request.is_some() { FLAG_ACK } else { 0 };
-            let shape = Shape::new(frame.shape.head() & !FLAG_ACK | flag, frame.shape.topic_length());
-            let connection = request.as_ref().map_or(0, AckRequest::connection);
-            let route = Route { shape, topic: frame.topic_hash, connection, arrival_delta_ns: 0 };
-            maker.make(frame.offset, frame.length, route)
-        };
-        let events: Vec<Event> = frames.iter().zip(&*requests).map(make).collect();
-        drop(maker);
-        for (event, request) in events.into_iter().zip(requests) {
-            let Self { spec, counters, releaser, .. } = self;
-            let reason = if batch.is_expired {
-                spec.dead_letters.explain(EXPIRED_TEXT);
-                DeadLetterReason::Rejected
-            } else {
-                spec.dead_letters.explain_no_quorum();
-                DeadLetterReason::LinkFull
-            };
-            let letter = (Class::Transactional, reason, None);
-            let status = match spec.dead_letters.send(event, letter, self.now, counters, releaser) {
-                // The dead letter agent acknowledges the event after writing it.
-                Sent::Later => continue,
-                Sent::Kept(_) if batch.is_expired => AckStatus::dead_lettered(reason),
-                Sent::Kept(_) => AckStatus::NO_QUORUM,
-                Sent::Lost(reason, _) => AckStatus::lost(reason),
-            };
-            if let Some(request) = request.take() {
-                spec.acks.acknowledge(request, status);
-            }
-        }
-        self.releaser.flush();
-        self.forget(0, count);
-        count
     }
 }
 
@@ -421,10 +386,8 @@ impl Agent for Forwarding {
             }
             let now = Date { clock_ns: self.now, log_time_ns: self.log_time_ns };
             let date = self.input_clock.cycle(now, self.spec.waits.load(Ordering::Relaxed), work > 0);
-            work += self.read_rings(date);
-            // A batch that a later one has overtaken is waiting for a retry, and is no sign of load.
-            let outstanding = self.sent.iter().rev().take(SMALL_BATCHES).take_while(|sent| sent.is_some()).count();
-            if outstanding + self.queued.len() < SMALL_BATCHES || self.now >= self.close_at {
+            work += self.read_rings(date) + self.read_emitted(now);
+            if self.due_at().is_some_and(|due_at| due_at <= self.now) {
                 self.close_batch();
             }
             self.drain();
@@ -447,7 +410,7 @@ impl Agent for Forwarding {
         self.log_time_ns = self.spec.node.get().map_or(0, |handle| handle.status().applied.time_ns);
         self.spec.pool.reclaim();
         self.spec.pool.publish_gauges();
-        self.held.store(self.held_events, Ordering::Release);
+        self.held.store(self.held_events - self.emitted.open_count(), Ordering::Release);
         self.counters.flush();
     }
 
@@ -455,6 +418,6 @@ impl Agent for Forwarding {
         let waits = !self.queued.is_empty() || !self.abandoned.is_empty();
         let retry = waits.then_some(self.now + RETRY_NS);
         // The input clock would take a rest for a stall.
-        Blocking::Until(retry.unwrap_or(self.now + BLOCK_MAX_NS))
+        Blocking::Until(retry.into_iter().chain(self.due_at()).fold(self.now + BLOCK_MAX_NS, Nanos::min))
     }
 }

@@ -67,7 +67,12 @@ impl Health {
 impl NodeLink {
     /// Returns whether events can be written and read through this node.
     pub fn is_serving(&self) -> bool {
-        self.has_leader() && !self.health().is_stalled.load(Ordering::Relaxed)
+        self.has_leader() && !self.health().is_stalled.load(Ordering::Relaxed) && self.stream_trouble().is_none()
+    }
+
+    /// Returns whether this node's streams have the newest events.
+    pub fn is_current(&self) -> bool {
+        self.is_serving() && !self.is_filling_streams()
     }
 
     /// Records why the node has not started. `Ok` describes the condition that it is waiting for, and `Err` contains
@@ -172,7 +177,11 @@ mod tests {
                 refusals: Vec::new(),
                 failure: None,
                 is_catching_up: false,
-                stores_users: false,
+                is_upgraded: false,
+                layout: None,
+                is_followed: false,
+                awaits_layout: false,
+                stream_ends: Default::default(),
             });
             let reason = |members| {
                 health.complete(ClusterReport { members, ..ClusterReport::default() }).trouble.map(|it| it.reason)

@@ -13,7 +13,7 @@ use eventstream_cluster::{LoggedId, Records};
 use eventstream_config::{Config, InputTopics, TopicPattern};
 use eventstream_core::dedup::{IdKey, Scope};
 use eventstream_core::user::UserTag;
-use eventstream_storage::EventRecords;
+use eventstream_storage::replicated::EventRecords;
 
 /// Derives the deduplication keys of replicated events.
 #[derive(Clone)]

@@ -21,17 +21,22 @@
 mod admission;
 mod batch;
 mod certificates;
+mod emitted;
+mod encoder;
 mod forwarding;
 mod health;
 mod id_scope;
 mod input_clock;
+mod layout;
 mod leaving;
 mod link;
 mod names;
 mod operator;
+mod pacing;
 mod promise;
 mod proposer;
 mod sources;
+mod streams;
 mod verify;
 
 pub use admission::{Admission, AdmissionSpec};
@@ -39,9 +44,10 @@ pub use batch::BATCH_SLOT_BYTES;
 pub use certificates::{PeerCertificates, describe as describe_certificates, load_peers};
 pub use forwarding::{Forwarding, ForwardingSpec};
 pub use id_scope::{IdScope, ScopedRecords};
+pub use layout::Layout;
 pub use link::{NodeLink, PipelineState, Topics};
 pub use operator::{ClusterNodeReport, ClusterOverview};
-pub use proposer::{ENTRY_BYTES_MIN, Proposer};
+pub use proposer::{ENTRY_BYTES_MIN, Proposer, ProposerSpec};
 pub use verify::{NodeRead, VerifyStep};
 
 /// The name of the replication pipeline, used for its thread, its data directory and its queues.

@@ -3,25 +3,32 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use eventstream_cluster::Retention;
-use eventstream_cluster::driver::{Handle, Maintenance};
-use eventstream_cluster::format::{Member, Sequence};
+use eventstream_cluster::driver::{Handle, LogLimits, Maintenance};
+use eventstream_cluster::format::{Member, Sequence, StreamEnds};
+use eventstream_cluster::{Retention, StreamQueue};
 use eventstream_config::Config;
 use eventstream_core::dead_letter::DeadLetterGauges;
-use eventstream_metrics::{ClusterMember, ClusterReport};
+use eventstream_metrics::{ClusterMember, ClusterReport, ClusterTrouble};
 pub use eventstream_protocol::Topics;
+use eventstream_storage::log::View;
 
 use super::health::Health;
 
 /// A handle to the local cluster node, which starts once the initial members have connected to each other.
 #[derive(Clone, Default)]
-pub struct NodeLink(Arc<NodeLinkState>);
+pub struct NodeLink(pub(crate) Arc<NodeLinkState>);
 
 #[derive(Default)]
-struct NodeLinkState {
-    /// The node, and the offset after the last event that its log had at the start.
-    started: OnceLock<(Handle, u64)>,
+pub(crate) struct NodeLinkState {
+    /// The node, and the ends that the streams had in its log at the start.
+    started: OnceLock<(Handle, StreamEnds)>,
+    /// The layout of this node's configuration.
+    layout: OnceLock<Vec<u8>>,
     maintenance: Arc<Maintenance>,
+    /// The node's replicated streams, and the queue that fills them.
+    pub streams: OnceLock<(Vec<Arc<View>>, Arc<StreamQueue>)>,
+    /// Whether any node had subscribers when the forwarding agent last checked.
+    is_followed: AtomicBool,
     /// Whether the cluster had a leader when the forwarding agent last checked.
     has_leader: AtomicBool,
     /// Whether this run has ever had a leader.
@@ -40,8 +47,9 @@ impl NodeLink {
     pub fn connect(&self, handle: Handle) {
         let gauges = self.0.dead_letters.clone();
         handle.operator().count_dead_letters_with(Box::new(move || Some(gauges.get()?.held())));
-        let next_offset = handle.status().next_offset;
-        let _ = self.0.started.set((handle, next_offset));
+        self.repair_streams_from(&handle);
+        let ends = handle.status().stream_ends.clone();
+        let _ = self.0.started.set((handle, ends));
     }
 
     /// Lets other nodes query the number of this node's dead letters.
@@ -53,17 +61,31 @@ impl NodeLink {
         self.0.started.get().map(|(handle, _)| handle)
     }
 
-    pub(super) fn first_offset_of_run(&self) -> u64 {
-        self.0.started.get().map_or(0, |(_, offset)| *offset)
+    pub(super) fn first_offset_of_run(&self, key: &str) -> u64 {
+        self.0.started.get().and_then(|(_, ends)| ends.get(key)).copied().unwrap_or(0)
+    }
+
+    pub fn set_layout(&self, layout: Vec<u8>) {
+        let _ = self.0.layout.set(layout);
+    }
+
+    /// Returns whether the leader assigns topics to other streams than this node's configuration does.
+    pub(super) fn has_other_layout(&self) -> bool {
+        let Some((status, own)) = self.get().map(Handle::status).zip(self.0.layout.get()) else { return false };
+        !status.awaits_layout && status.layout.as_deref().unwrap_or(b"[]") != own
     }
 
     pub fn maintenance(&self) -> Arc<Maintenance> {
         self.0.maintenance.clone()
     }
 
-    /// Applies the retention settings in `config` to the replicated stream.
+    /// Derives the limits of the raft log from `config`.
     pub fn set_retention(&self, config: &Config) {
-        self.0.maintenance.set_retention(retention(config));
+        self.0.maintenance.set_limits(log_limits(config));
+    }
+
+    pub(super) fn is_followed(&self) -> bool {
+        self.0.is_followed.load(Ordering::Relaxed)
     }
 
     /// Returns whether the cluster had a leader at this node's last check.
@@ -104,7 +126,10 @@ impl NodeLink {
     }
 
     pub fn report(&self) -> ClusterReport {
-        self.0.health.complete(self.raft_report())
+        let mut report = self.0.health.complete(self.raft_report());
+        let of_streams = || Some(ClusterTrouble { reason: "failed".to_owned(), message: self.stream_trouble()? });
+        report.trouble = report.trouble.or_else(of_streams);
+        report
     }
 
     fn raft_report(&self) -> ClusterReport {
@@ -127,6 +152,7 @@ impl NodeLink {
                 trouble: peer.and_then(|peer| peer.link.trouble.clone()),
             }
         };
+        let (corruption, gaps) = self.stream_faults();
         ClusterReport {
             node: status.node,
             role: status.role.as_str().to_owned(),
@@ -141,8 +167,8 @@ impl NodeLink {
             refusals: status.refusals.clone(),
             failure: status.failure.clone(),
             catching_up: status.is_catching_up,
-            corruption: self.0.maintenance.unrepaired(),
-            gaps: self.0.maintenance.gaps(status.first),
+            corruption: [self.0.maintenance.unrepaired(), corruption].concat(),
+            gaps,
             ..ClusterReport::default()
         }
     }
@@ -151,17 +177,33 @@ impl NodeLink {
     pub fn look(&self) {
         let status = self.get().map(|handle| handle.status());
         status.iter().for_each(|status| self.0.health.watch(status));
+        self.0.is_followed.store(status.as_ref().is_some_and(|status| status.is_followed), Ordering::Relaxed);
         let has_leader = status.is_some_and(|status| status.leader.is_some() && status.failure.is_none());
         self.0.has_leader.store(has_leader, Ordering::Relaxed);
         self.0.has_had_leader.fetch_or(has_leader, Ordering::Relaxed);
     }
 }
 
-/// Returns the retention of the replicated stream. The default age limit does not apply, because earlier releases
-/// limited this stream by size only, and an upgrade must not delete events.
-fn retention(config: &Config) -> Retention {
-    let age_ns = config.replicated_retention_age().map(|age| u64::try_from(age.as_nanos()).unwrap_or(u64::MAX));
-    Retention { bytes: config.cluster.retention_bytes, age_ns }
+/// Returns the limits of the raft log. No event stays in it for longer than in the stream that expires first.
+fn log_limits(config: &Config) -> LogLimits {
+    let nanos = |age: std::time::Duration| u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
+    let main = config.main_stream_policy();
+    let ages = config.replicated_streams().filter_map(|stream| stream.policy.retention_age).chain(main.retention_age);
+    LogLimits {
+        normal: Retention { bytes: config.raft_log_bytes(), age_ns: ages.min().map(nanos) },
+        during_upgrade: Retention { bytes: main.retention_bytes, age_ns: main.retention_age.map(nanos) },
+        // A stream may write a segment's worth of events before the log can give that space back.
+        free_bytes_min: config.storage.min_free_bytes + 4 * config.storage.segment_bytes,
+    }
+}
+
+/// What the proposer must know about an event that the worker has.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AdmittedEvent {
+    /// The number of an event without an id.
+    pub sequence: Option<Sequence>,
+    /// Whether its publisher waits for an ack.
+    pub is_awaited: bool,
 }
 
 /// State shared between the agents on the replication runner.
@@ -171,9 +213,12 @@ pub struct PipelineState {
     is_closed: Arc<AtomicBool>,
     /// Whether this node leads in `term`, as far as the admission agent knows.
     pub is_leading: Arc<AtomicBool>,
+    /// Whether all nodes can read runs.
+    pub is_upgraded: Arc<AtomicBool>,
     /// Number of events in the worker's retry queue.
     pub retrying_count: Arc<AtomicU64>,
-    sequences: Arc<Mutex<Vec<Option<Sequence>>>>,
+    is_urgent: Arc<AtomicBool>,
+    admitted: Arc<Mutex<Vec<AdmittedEvent>>>,
 }
 
 // Relaxed ordering is enough, because the agents share a thread.
@@ -188,9 +233,18 @@ impl PipelineState {
         self.term.store(term, Ordering::Relaxed);
     }
 
-    /// Returns the numbers of the events at the worker, indexed by ack ordinal. The lock is never contended.
-    pub fn sequences(&self) -> MutexGuard<'_, Vec<Option<Sequence>>> {
-        self.sequences.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns the events at the worker, indexed by ack ordinal. The lock is never contended.
+    pub(crate) fn admitted(&self) -> MutexGuard<'_, Vec<AdmittedEvent>> {
+        self.admitted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether the admission agent needs the outcomes of its events without delay.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.is_urgent.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_urgent(&self, is_urgent: bool) {
+        self.is_urgent.store(is_urgent, Ordering::Relaxed);
     }
 
     /// Returns whether the admission agent has stopped accepting batches. This happens during a drain, once none of
@@ -201,20 +255,5 @@ impl PipelineState {
 
     pub(crate) fn set_closed(&self, is_closed: bool) {
         self.is_closed.store(is_closed, Ordering::Relaxed);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_an_age_that_is_set_applies_to_the_replicated_stream() {
-        let age_ms = |keys: &str| {
-            let config = Config::parse(&format!("storage: {{directory: /a, {keys}}}"), "test").unwrap();
-            retention(&config).age_ns.map(|ns| ns / 1_000_000)
-        };
-        let keys = ["fsync: always", "retention_age_ms: 0", "retention_age_ms: 604800000", "retention_age_ms: 90000"];
-        assert_eq!(keys.map(age_ms), [None, None, Some(604_800_000), Some(90_000)]);
     }
 }

@@ -37,8 +37,12 @@ impl ClusterLink for NodeLink {
         self.get().map(|handle| handle.status().cluster)
     }
 
-    fn end_at_startup(&self) -> u64 {
-        self.first_offset_of_run()
+    fn end_at_startup(&self, key: &str) -> u64 {
+        self.first_offset_of_run(key)
+    }
+
+    fn is_moving_topics(&self) -> bool {
+        self.has_other_layout()
     }
 
     fn term(&self) -> Option<u64> {

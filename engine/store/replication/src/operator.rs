@@ -22,6 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(1500);
 
 const RECOVERING: &str = "lost the end of its log and does not vote until it has caught up with a leader";
+const FILLING: &str = "cannot serve its streams yet; if this lasts, run `eventstream status` on it";
 
 /// A cluster member and the state that it reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +44,9 @@ pub struct ClusterNodeReport {
     pub write_p99_us: u64,
     /// Whether the node has reported that its log is closed.
     pub out_of_service: bool,
+    /// Whether the node's streams still lack events, which it is reading from its raft log or from another node.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_filling_streams: bool,
     /// Number of dead letters that the node holds, if it has reported that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letters: Option<u64>,
@@ -71,6 +75,8 @@ pub struct ClusterOverview {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
     pub nodes: Vec<ClusterNodeReport>,
+    /// The name, the raft log's name and the end of each stream on the queried node.
+    pub streams: Vec<(String, String, u64)>,
 }
 
 impl NodeLink {
@@ -88,7 +94,7 @@ impl NodeLink {
             }
             _ => trouble.message.clone(),
         });
-        ClusterOverview { node: report.node, leader, trouble, nodes }
+        ClusterOverview { node: report.node, leader, trouble, nodes, streams: self.stream_ends() }
     }
 
     /// Commits an empty entry and returns how long that took.
@@ -115,6 +121,11 @@ impl NodeLink {
     pub fn promote(&self, node: u64) -> Result<bool, Objection> {
         if self.report().members.iter().any(|member| member.node == node && member.votes) {
             return Ok(true);
+        }
+        // The events that the raft log no longer has must be on the node before another one may be removed.
+        let state = self.member()?.operator().ask(&[node], None).pop().and_then(|(_, state)| state.ok());
+        if state.is_none_or(|state| state.applied == 0 || state.is_filling_streams) {
+            return Ok(false);
         }
         match self.ask_leader(&What::Promote(node)) {
             Ok(()) => Ok(true),
@@ -219,6 +230,7 @@ fn node_report(member: &ClusterMember, answer: Result<NodeState, Objection>) -> 
         Ok(state) => ClusterNodeReport {
             member: match state.role.as_str() {
                 RECOVERING_ROLE => ClusterMember { trouble: Some(RECOVERING.to_owned()), ..member },
+                _ if state.is_filling_streams => ClusterMember { trouble: Some(FILLING.to_owned()), ..member },
                 _ => member,
             },
             role: Some(state.role),
@@ -229,6 +241,7 @@ fn node_report(member: &ClusterMember, answer: Result<NodeState, Objection>) -> 
             next_offset: state.next_offset,
             write_p99_us: state.write_p99_us,
             out_of_service: false,
+            is_filling_streams: state.is_filling_streams,
             dead_letters: state.dead_letters,
         },
         Err(objection) => ClusterNodeReport {

@@ -2,7 +2,8 @@
 //!
 //! - **Thread**: the replication runner.
 //! - **Input**: batches of records, and the node's responses.
-//! - **Output**: raft entries, and an outcome for each record, in order.
+//! - **Output**: raft entries, and an outcome for each record, in order. If nobody [waits](super::pacing), an entry
+//!   grows to a full block, which is compressed.
 //! - **Overload**: the number of bytes in flight at the node is bounded. At the limit, the worker's feed fills up and
 //!   the worker pauses.
 //! - **Invariant**: an entry is proposed only in the term in which its events were claimed. Events that fail to commit
@@ -12,20 +13,26 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use eventstream_cluster::Refused;
 use eventstream_cluster::driver::{Proposed, Request};
-use eventstream_core::acks::FROM_INPUT;
+use eventstream_cluster::format::Sequence;
+use eventstream_cluster::{Events, Refused};
+use eventstream_core::acks::{DISCARDED, FROM_INPUT, FROM_TICK};
+use eventstream_core::clock::unix_now;
 use eventstream_core::memory::off_data_path;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::waker::Waker;
-use eventstream_storage::{LogConsumer, LogOutcome, Settled, entries_of};
+use eventstream_storage::log::{RunBuilder, encoded_records};
+use eventstream_storage::{LogConsumer, LogOutcome, Settled};
 
+use super::encoder::Encoder;
+use super::layout::Layout;
 use super::link::{NodeLink, PipelineState};
+use super::pacing::PROPOSING;
 use super::promise::Answers;
 
-/// The entry size that every node must accept. The size limit for entries is never lower than this.
+/// The entry size that every node of 0.6.0 accepts, whatever its limits.
 pub const ENTRY_BYTES_MIN: usize = 256 << 10;
 /// Maximum number of proposed bytes awaiting a response. A higher limit would add latency without improving disk
 /// throughput.
@@ -38,15 +45,42 @@ struct PendingEntry {
     outcome: Option<LogOutcome>,
 }
 
+/// The records of the next entry.
+#[derive(Default)]
+struct NextEntry {
+    runs: RunBuilder,
+    /// The records, if the log is not upgraded yet.
+    plain: Vec<u8>,
+    count: u32,
+    bytes: usize,
+    receipt: Vec<Sequence>,
+    is_awaited: bool,
+    /// Whether the last record is an emitted event, whose input is in a later entry.
+    ends_with_output: bool,
+}
+
+/// The parameters for creating a [`Proposer`].
+pub struct ProposerSpec {
+    pub feed: LogConsumer,
+    /// The ack ordinal of each record in the feed. Retries and rejections make it differ from the order of admission.
+    pub ordinals: spsc::Consumer<u32>,
+    pub node: NodeLink,
+    pub pipeline: PipelineState,
+    /// Maximum size of an entry with plain records.
+    pub entry_bytes_max: usize,
+    pub compresses: bool,
+    /// The waker of this agent's runner.
+    pub waker: Waker,
+}
+
 /// The agent that proposes records to raft.
 pub struct Proposer {
-    feed: LogConsumer,
-    /// The ack ordinal of each record in the feed. Retries and rejections make it differ from the order of admission.
-    ordinals: spsc::Consumer<u32>,
-    node: NodeLink,
-    pipeline: PipelineState,
-    /// Maximum size of a raft entry.
-    entry_bytes_max: usize,
+    spec: ProposerSpec,
+    encoder: Encoder,
+    /// The cluster's layout and its encoding. `None` until the log is upgraded.
+    layout: Option<(Layout, Option<Vec<u8>>)>,
+    next: NextEntry,
+    proposed_at: Nanos,
     /// The proposed entries, in record order. The front entry has the number `first`.
     open: VecDeque<PendingEntry>,
     first: u64,
@@ -58,28 +92,19 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Creates the agent. `waker` wakes this agent's runner.
-    pub fn new(
-        feed: LogConsumer,
-        ordinals: spsc::Consumer<u32>,
-        node: NodeLink,
-        pipeline: PipelineState,
-        entry_bytes_max: usize,
-        waker: Waker,
-    ) -> Self {
-        let (open, first, unanswered_bytes) = (VecDeque::new(), 0, 0);
-        Self {
-            feed,
-            ordinals,
-            node,
-            pipeline,
-            entry_bytes_max,
-            open,
-            first,
-            unanswered_bytes,
-            answers: Answers::new(waker),
+    pub fn new(spec: ProposerSpec) -> std::io::Result<Self> {
+        Ok(Self {
+            encoder: Encoder::start(spec.node.clone())?,
+            layout: None,
+            next: NextEntry::default(),
+            proposed_at: 0,
+            open: VecDeque::new(),
+            first: 0,
+            unanswered_bytes: 0,
+            answers: Answers::new(spec.waker.clone()),
             is_output_refused: None,
-        }
+            spec,
+        })
     }
 
     /// Processes the node's responses, and reports the outcomes to the worker in record order.
@@ -100,41 +125,91 @@ impl Proposer {
         {
             self.first += 1;
             self.unanswered_bytes -= bytes;
-            let pushed = self.feed.settled.push(Settled { count: events, kept });
+            let pushed = self.spec.feed.settled.push(Settled { count: events, kept });
             debug_assert!(pushed.is_ok(), "the ring has capacity for all outstanding entries");
             count += events as usize;
         }
-        self.feed.settled.publish();
+        self.spec.feed.settled.publish();
         count
     }
 
-    /// Proposes the records that the worker has submitted.
-    fn propose(&mut self) -> usize {
+    /// Adopts the cluster's layout.
+    fn follow_layout(&mut self) {
+        let Some(status) = self.spec.node.get().map(|handle| handle.status()).filter(|it| it.is_upgraded) else {
+            return;
+        };
+        if self.layout.as_ref().is_none_or(|(_, encoded)| *encoded != status.layout) {
+            self.layout = Some((Layout::decode(status.layout.as_deref().unwrap_or_default()), status.layout.clone()));
+        }
+    }
+
+    /// Adds the records that the worker has submitted to entries, and proposes those that are due.
+    fn propose(&mut self, now: Nanos) -> usize {
         let mut count = 0;
         while self.unanswered_bytes < UNANSWERED_BYTES
-            && let Some(batch) = self.feed.full.take()
+            && let Some(batch) = self.spec.feed.full.take()
         {
-            for (records, events) in entries_of(batch.records(), self.entry_bytes_max) {
-                self.propose_entry(records, events);
-                count += events as usize;
+            if self.next.count == 0 {
+                self.follow_layout();
             }
-            self.feed.give_back(batch);
+            count += self.add_records(batch.records(), now);
+            self.spec.feed.give_back(batch);
         }
-        self.feed.full.release();
-        self.ordinals.release();
-        self.feed.empty.publish();
+        if self.due_at().is_some_and(|due_at| due_at <= now) {
+            self.propose_entry(now);
+        }
+        self.spec.feed.full.release();
+        self.spec.ordinals.release();
+        self.spec.feed.empty.publish();
         count
     }
 
-    fn propose_entry(&mut self, records: &[u8], events: u32) {
+    fn add_records(&mut self, records: &[u8], now: Nanos) -> usize {
+        let (pipeline, time_ns) = (self.spec.pipeline.clone(), unix_now());
+        let admitted = pipeline.admitted();
+        let add = |record: &[u8]| {
+            let is_full = match self.layout {
+                Some(_) => self.next.runs.is_full(),
+                None => self.next.count > 0 && self.next.bytes + record.len() > self.spec.entry_bytes_max,
+            };
+            if is_full {
+                self.propose_entry(now);
+            }
+            let (next, ordinal) = (&mut self.next, self.spec.ordinals.take().unwrap_or_default());
+            let is_stored = ordinal >= FROM_TICK || ordinal & DISCARDED == 0;
+            let input = admitted.get((ordinal & !DISCARDED) as usize).copied().unwrap_or_default();
+            match &self.layout {
+                Some((layout, _)) => {
+                    next.runs.push(record, time_ns, |topic| is_stored.then(|| layout.stream_of(topic)))
+                }
+                None => next.plain.extend_from_slice(record),
+            }
+            next.receipt.extend(input.sequence);
+            next.is_awaited |= input.is_awaited;
+            next.ends_with_output = ordinal == FROM_INPUT;
+            (next.count, next.bytes) = (next.count + 1, next.bytes + record.len());
+        };
+        encoded_records(records).map(add).count()
+    }
+
+    /// Returns the time at which the next entry is proposed, unless it becomes full first.
+    fn due_at(&self) -> Option<Nanos> {
+        // The input of a last output waits for its commit.
+        let is_urgent = self.next.is_awaited
+            || self.next.ends_with_output
+            || self.layout.is_none()
+            || self.spec.pipeline.is_urgent();
+        (self.next.count > 0)
+            .then(|| if is_urgent { 0 } else { PROPOSING.due_at(self.proposed_at, self.spec.node.is_followed()) })
+    }
+
+    fn propose_entry(&mut self, now: Nanos) {
+        let NextEntry { runs, plain, count, bytes, receipt, is_awaited, ends_with_output } =
+            std::mem::take(&mut self.next);
         let promise = self.answers.promise(self.first + self.open.len() as u64);
-        let (bytes, term) = (records.len(), self.pipeline.term());
-        self.open.push_back(PendingEntry { events, bytes, outcome: None });
-        self.unanswered_bytes += bytes;
-        let (sequences, mut last) = (self.pipeline.sequences(), 0);
-        let ordinals = (0..events).filter_map(|_| self.ordinals.take()).inspect(|ordinal| last = *ordinal);
-        let receipt = ordinals.filter_map(|ordinal| *sequences.get(ordinal as usize)?).collect();
-        let is_refused = (last == FROM_INPUT).then(Arc::<AtomicBool>::default);
+        self.open.push_back(PendingEntry { events: count, bytes, outcome: None });
+        (self.unanswered_bytes, self.proposed_at) = (self.unanswered_bytes + bytes, now);
+        let is_refused = ends_with_output.then(Arc::<AtomicBool>::default);
         let is_cancelled = std::mem::replace(&mut self.is_output_refused, is_refused.clone());
         let answer = Box::new(move |proposed| {
             if let (Proposed::Refused(_), Some(flag)) = (&proposed, is_refused) {
@@ -142,11 +217,10 @@ impl Proposer {
             }
             promise.keep(proposed);
         });
-        let request = Request::Propose { term, records: records.to_vec(), events, receipt, is_cancelled, answer };
-        // If the node has not started, the promise is dropped and the events are returned.
-        if let Some(Err(Request::Propose { answer, .. })) = self.node.get().map(|handle| handle.ask(request)) {
-            answer(Proposed::Refused(Refused::Busy));
-        }
+        let compresses = self.spec.compresses && !is_awaited && runs.suits_blocks();
+        let events = if self.layout.is_some() { Events::Runs(runs.runs.into()) } else { Events::Plain(plain, count) };
+        let (term, receipt) = (self.spec.pipeline.term(), receipt.into_iter().collect());
+        self.encoder.propose(Request::Propose { term, events, receipt, is_cancelled, answer }, compresses);
     }
 }
 
@@ -155,13 +229,13 @@ impl Agent for Proposer {
         "proposer"
     }
 
-    fn duty_cycle(&mut self, _cycle: &Cycle) -> usize {
-        off_data_path(|| self.settle() + self.propose())
+    fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
+        off_data_path(|| self.settle() + self.propose(cycle.now))
     }
 
     fn housekeeping(&mut self, _now: Nanos) {}
 
     fn blocking(&self) -> Blocking {
-        Blocking::Allowed
+        self.due_at().map_or(Blocking::Allowed, Blocking::Until)
     }
 }

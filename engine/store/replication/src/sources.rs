@@ -1,21 +1,22 @@
-//! The users and transports of the events in a forwarded batch. They travel beside its frames, in a field that a leader
+//! The users, transports and senders of the events in a forwarded batch. They travel beside its frames, in a field that a leader
 //! of 0.6.0 ignores.
 //!
 //! ```text
-//!   for each run of events with the same source:  u32 index of its first event × 4 + two flags │ u16 node │ u64 user tag
+//!   for each run with the same source:  u32 index of its first event × 4 + two flags │ u16 node │ u64 user tag │ 18 sender
 //! ```
 //!
-//! Integers are big-endian. Events before the first run have the default source. An event without an id has no source,
-//! and neither starts nor ends a run.
+//! Integers are big-endian. Events before the first run have the default source. Of an event without an id, only the
+//! sender matters.
 
 use std::num::NonZeroU16;
 
 use bytes::Bytes;
+use eventstream_core::memory::Peer;
 use eventstream_core::user::UserTag;
 
-const RUN_BYTES: usize = size_of::<u32>() + size_of::<u16>() + UserTag::BYTES;
+const RUN_BYTES: usize = size_of::<u32>() + size_of::<u16>() + UserTag::BYTES + Peer::BYTES;
 
-/// The user and the transport of an event with an id.
+/// The user, the transport and the sender of an event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EventSource {
     pub user: UserTag,
@@ -25,6 +26,8 @@ pub(crate) struct EventSource {
     pub is_replayed: bool,
     /// Whether the forwarding node has seen the same counter in the id of an event that is not replicated.
     pub has_unreplicated: bool,
+    /// Only a node that runs an application sends this.
+    pub sender: Peer,
 }
 
 /// The sources of a batch's events, as runs.
@@ -35,14 +38,17 @@ pub(crate) struct EventSources {
 }
 
 impl EventSources {
-    /// Sets the source of an event with an id. `index` must exceed those of all earlier calls.
+    pub fn last(&self) -> EventSource {
+        self.runs.last().map(|(_, last)| *last).unwrap_or_default()
+    }
+
+    /// Sets the source of an event. `index` must exceed those of all earlier calls.
     pub fn push(&mut self, index: usize, source: EventSource) {
-        if source != self.runs.last().map(|(_, last)| *last).unwrap_or_default() {
+        if source != self.last() {
             self.runs.push((index, source));
         }
     }
 
-    /// Returns the source of an event with an id.
     pub fn get(&self, index: usize) -> EventSource {
         let started = &self.runs[..self.runs.partition_point(|(first, _)| *first <= index)];
         started.last().map(|(_, source)| *source).unwrap_or_default()
@@ -60,18 +66,22 @@ impl EventSources {
             bytes.extend(((*first as u32) << 2 | flags).to_be_bytes());
             bytes.extend(source.receiver.map_or(0, NonZeroU16::get).to_be_bytes());
             bytes.extend(source.user.to_bytes());
+            bytes.extend(source.sender.to_bytes());
         }
         bytes.into()
     }
 
     pub fn decode(bytes: &[u8]) -> Self {
-        let run = |&[a, b, c, d, e, f, user @ ..]: &[u8; RUN_BYTES]| {
+        let run = |&[a, b, c, d, e, f, ref rest @ ..]: &[u8; RUN_BYTES]| {
             let word = u32::from_be_bytes([a, b, c, d]);
-            let (user, receiver) = (UserTag::from_bytes(user), NonZeroU16::new(u16::from_be_bytes([e, f])));
-            (
-                (word >> 2) as usize,
-                EventSource { user, receiver, is_replayed: word & 1 != 0, has_unreplicated: word & 2 != 0 },
-            )
+            let source = EventSource {
+                user: rest.first_chunk().map_or(UserTag::NONE, |user| UserTag::from_bytes(*user)),
+                receiver: NonZeroU16::new(u16::from_be_bytes([e, f])),
+                is_replayed: word & 1 != 0,
+                has_unreplicated: word & 2 != 0,
+                sender: rest.last_chunk().map_or(Peer::NONE, Peer::from_bytes),
+            };
+            ((word >> 2) as usize, source)
         };
         Self { runs: bytes.as_chunks().0.iter().map(run).collect() }
     }
@@ -89,6 +99,7 @@ mod tests {
             receiver: NonZeroU16::new(is_datagram.into()),
             is_replayed: user > 1,
             has_unreplicated: user == 1,
+            sender: Peer { port: is_datagram.into(), ..Peer::NONE },
         });
         let mut sources = EventSources::default();
         sources.push(0, all[0]);

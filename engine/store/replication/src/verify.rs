@@ -1,5 +1,5 @@
-//! One step of `cluster verify`: every node reads the same range of entries from its disk, and the checksums are
-//! compared.
+//! One step of `cluster verify`: every node reads the same range of entries or of events from its disk, and the
+//! checksums are compared.
 //!
 //! - **Thread**: the caller's, which blocks until the nodes respond. Each step covers a bounded number of bytes, so the
 //!   command runs many steps.
@@ -7,8 +7,8 @@
 use std::time::{Duration, Instant};
 
 use eventstream_cluster::transport::Objection;
-use eventstream_cluster::transport::wire::ReadRange;
 use eventstream_cluster::transport::wire::operation::What;
+use eventstream_cluster::transport::wire::{ReadRange, ReadStream};
 use serde::{Deserialize, Serialize};
 
 use super::link::NodeLink;
@@ -80,6 +80,44 @@ impl NodeLink {
             step.nodes.push((node, read));
         }
         step.next = (last < until).then_some(last + 1);
+        Ok(step)
+    }
+
+    /// Verifies the next events of a stream on `nodes`, starting at the offset `from` and ending before `until`.
+    pub fn verify_stream(&self, nodes: &[u64], stream: &str, from: u64, until: u64) -> Result<VerifyStep, String> {
+        let operator = self.get().ok_or("this node is not a member of a cluster yet")?.operator();
+        let check = |checks_until| {
+            let request = What::ReadStream(ReadStream { stream: stream.to_owned(), from, checks_until });
+            let responses = operator.ask(nodes, Some(request)).into_iter();
+            // A node of 0.6.0 has no streams.
+            Vec::from_iter(
+                responses.filter_map(|(node, state)| Some((node, state.map(|it| it.stream_read).transpose()?))),
+            )
+        };
+        // The nodes stop at different offsets if one has a gap, or has retained less.
+        let mut reads = check(until);
+        let ends =
+            Vec::from_iter(reads.iter().flat_map(|(_, read)| read).map(|it| it.next).filter(|next| *next > from));
+        let next = ends.iter().copied().fold(until, u64::min);
+        if ends.iter().any(|end| *end != next) {
+            reads = check(next);
+        }
+        let mut step = VerifyStep { next: (next < until).then_some(next), ..VerifyStep::default() };
+        for (node, read) in reads {
+            let offsets = format!("offsets {from} to {}", next - 1);
+            match read {
+                Err(objection) => step.nodes.push((node, NodeRead::Failed(objection.to_string()))),
+                Ok(read) if read.is_expired => {}
+                Ok(read) if read.is_lost => step.lost.push((node, offsets)),
+                Ok(read) if read.is_corrupt => step.nodes.push((node, NodeRead::Corrupt(vec![offsets]))),
+                Ok(read) if read.next < next => {
+                    step.nodes.push((node, NodeRead::Failed(format!("it lacks {offsets}"))))
+                }
+                Ok(it) => {
+                    step.nodes.push((node, NodeRead::Intact { first: from, last: next - 1, checksum: it.checksum }))
+                }
+            }
+        }
         Ok(step)
     }
 }

@@ -52,6 +52,8 @@ pub struct Catalog {
     /// The configured streams in the order in which their topics are tried, followed by former streams.
     pub(super) streams: Vec<Stream>,
     unstored: Vec<(TopicFilter, &'static str)>,
+    /// Whether other nodes store events of their own in streams that are not replicated.
+    has_other_nodes: bool,
     pub(super) stored_until: Option<StoredUntil>,
     pub(super) sources: Vec<Source>,
     /// Describes a loss that the streams themselves do not show.
@@ -93,7 +95,8 @@ impl Catalog {
 
     /// Applies the topics and inputs of a configuration.
     pub(crate) fn with_config(self, config: &Config) -> Self {
-        Self { unstored: unstored_topics(config), sources: sources(config), ..self }
+        let has_other_nodes = config.cluster.is_on() && config.cluster.nodes.len() > 1;
+        Self { has_other_nodes, unstored: unstored_topics(config), sources: sources(config), ..self }
     }
 
     pub fn with_loss(self, loss: Option<String>) -> Self {
@@ -205,6 +208,18 @@ impl Catalog {
                            another node";
             omissions.push(omission("node_behind", message.to_owned()));
         }
+        let replicated = || self.streams.iter().filter(|stream| stream.is_current.is_some()).flat_map(|it| &it.topics);
+        let is_local = |filter: &&TopicFilter| {
+            !replicated().chain(self.unstored.iter().map(|(unstored, _)| unstored)).any(|other| other.covers(filter))
+        };
+        if let Some(filter) = topics.iter().filter(|_| self.has_other_nodes).find(is_local) {
+            let message = format!(
+                "`{}` matches topics that are not replicated, and this node has only its own events of those; search \
+                 each node",
+                shown(filter.as_str())
+            );
+            omissions.push(omission("other_nodes", message));
+        }
         for Stream { view, .. } in self.streams.iter().filter(|stream| stream.has_lost_tail) {
             let (stream, end) = (&view.stream, view.end_offset());
             let message = format!("the last records of stream {stream}, from offset {end}, are corrupt or missing");
@@ -252,7 +267,8 @@ fn unstored_topics(config: &Config) -> Vec<(TopicFilter, &'static str)> {
         !is_logged(topic.class) && !topic.filter().is_some_and(|filter| has_exception(*index, filter))
     });
     let realtime = realtime.filter_map(|(_, topic)| TopicFilter::parse(&topic.name).ok());
-    let local = realtime.filter(|filter| !config.cluster.topics.iter().any(|replicated| replicated.covers(filter)));
+    let local =
+        realtime.filter(|filter| !config.cluster.topics.iter().flatten().any(|replicated| replicated.covers(filter)));
     let mut unstored = Vec::from_iter(local.map(|filter| (filter, "their class is realtime")));
     for input in &config.inputs {
         // `{input}` is the default topic with `keep: none`, so the operator does not expect events on it.

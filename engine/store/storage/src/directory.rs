@@ -314,24 +314,33 @@ impl DataDirectory {
         self.path.join("dlq").join(queue.as_str())
     }
 
-    /// Returns the sorted names of the streams that have a directory.
+    /// Returns the sorted names of the streams that have a directory, except for the replicated ones.
     pub fn streams(&self) -> Result<Vec<String>, StorageError> {
-        let dir = self.path.join("log");
-        let entries = if_present(std::fs::read_dir(&dir)).map_err(StorageError::at(&dir, "list"))?;
-        let mut names = Vec::new();
-        for entry in entries.into_iter().flatten() {
-            let entry = entry.map_err(StorageError::at(&dir, "list"))?;
-            // Follow symbolic links, as the engine does when it opens a stream.
-            let is_link = entry.file_type().is_ok_and(|kind| kind.is_symlink());
-            let is_directory = match entry.path().metadata() {
-                Err(error) if is_link => return Err(StorageError::new(&entry.path(), "open", error)),
-                metadata => metadata.is_ok_and(|metadata| metadata.is_dir()),
-            };
-            names.extend(entry.file_name().into_string().ok().filter(|_| is_directory));
-        }
-        names.sort();
+        let mut names = subdirectories(&self.path.join("log"))?;
+        names.retain(|name| name != REPLICATED);
         Ok(names)
     }
+}
+
+/// The directory of the replicated streams within `log`.
+pub(crate) const REPLICATED: &str = "@cluster";
+
+/// Returns the sorted names of the directories in `dir`.
+pub(crate) fn subdirectories(dir: &Path) -> Result<Vec<String>, StorageError> {
+    let entries = if_present(std::fs::read_dir(dir)).map_err(StorageError::at(dir, "list"))?;
+    let mut names = Vec::new();
+    for entry in entries.into_iter().flatten() {
+        let entry = entry.map_err(StorageError::at(dir, "list"))?;
+        // Follow symbolic links, as the engine does when it opens a stream.
+        let is_link = entry.file_type().is_ok_and(|kind| kind.is_symlink());
+        let is_directory = match entry.path().metadata() {
+            Err(error) if is_link => return Err(StorageError::new(&entry.path(), "open", error)),
+            metadata => metadata.is_ok_and(|metadata| metadata.is_dir()),
+        };
+        names.extend(entry.file_name().into_string().ok().filter(|_| is_directory));
+    }
+    names.sort();
+    Ok(names)
 }
 
 /// Creates the missing parents of a data directory. They get the usual mode, because other services may share them.

@@ -344,7 +344,7 @@ impl LogProducer {
 
 impl LogConsumer {
     /// Wakes the worker after outcomes have been published, unless the worker is polling for them.
-    pub(crate) fn wake_worker(&self) {
+    pub fn wake_worker(&self) {
         if let Some(waker) = self.waker.as_ref().filter(|_| !self.polls.load(Ordering::Relaxed)) {
             waker.wake();
         }

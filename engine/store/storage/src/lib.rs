@@ -40,6 +40,7 @@ mod log_writer;
 pub mod losses;
 mod maintenance;
 mod replay;
+pub mod replicated;
 mod restrict;
 mod retainer;
 mod retention_file;
@@ -66,8 +67,8 @@ pub use consumer_letters::{
 pub use error::StorageError;
 pub use eventstream_disk::{checked_line, pinned};
 pub use feed::{
-    BATCHES, FeedProgress, LONG_LINGER_NS, LingerDeadline, LogConsumer, LogOutcome, LogProducer, OUTSTANDING_MAX,
-    Settled, feed, feed_bytes,
+    BATCHES, Batch, FeedProgress, LONG_LINGER_NS, LingerDeadline, LogConsumer, LogOutcome, LogProducer,
+    OUTSTANDING_MAX, Settled, feed, feed_bytes,
 };
 pub use letter_agent::control::{HeldFor, LetterCommands, LetterControl, letter_control};
 pub use letter_agent::{LetterAgent, LetterAgentSpec};
@@ -83,7 +84,6 @@ pub const fn is_logged(class: Class) -> bool {
 pub use disk_status::DiskTroubles;
 pub use eventstream_protocol::DEFAULT_STREAM;
 pub use log::Position;
-pub use log::{EventRecords, ReplicatedView, entries_of};
 pub use retainer::{RetentionUpdates, retain_offline};
 pub use retention_file::last_limits;
 pub use spool::{Spool, SpoolControl};

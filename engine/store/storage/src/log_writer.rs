@@ -5,7 +5,7 @@
 //!   Otherwise, a background thread syncs. Events that arrive in the meantime share the next sync.
 //! - **Syncs**: a stream is synced at once if a client waits for an ack, if many events are waiting, or in a drain.
 //!   Otherwise it waits for its interval, which is short while it has a [`Follower`](crate::Follower).
-//! - **In**: batches of records from each worker of a logged class.
+//! - **In**: batches of records from each worker of a logged class, and in a cluster the events for its [`copies`].
 //! - **Out**: records in the streams' segments, and an outcome for each worker's frames, in order.
 //! - **Overload**: while a stream's buffer is full or its disk is failing, batches with records for that stream wait,
 //!   which applies backpressure to their workers. The writer retries until the disk recovers. A stop or a [`restart`]
@@ -13,11 +13,13 @@
 //! - **Invariant**: each frame gets exactly one outcome, and success is reported only once its stream's fsync policy is
 //!   satisfied.
 
+mod copies;
 mod restart;
 mod source;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use eventstream_core::clock::{Clock, Nanos, UnixOffset};
@@ -96,6 +98,12 @@ pub struct LogWriter {
     /// Set while the end of a background sync would not wake the writer.
     sync_poll_at: Option<Nanos>,
     restart: Option<Restart>,
+    /// The keys of the replicated streams whose failure has been reported.
+    failing_copies: BTreeSet<String>,
+    /// The keys of those that were created after startup, so that no reader knows them.
+    unknown_copies: BTreeSet<String>,
+    /// The first of these that has events.
+    hidden_copy: Option<String>,
 }
 
 impl LogWriter {
@@ -119,12 +127,15 @@ impl LogWriter {
             lingered_ns: 0,
             sync_poll_at: None,
             restart: None,
+            failing_copies: BTreeSet::new(),
+            unknown_copies: BTreeSet::new(),
+            hidden_copy: None,
         }
     }
 
     /// Sets the readers to wake up whenever new records are available.
     pub fn with_readers(self, readers: Option<LogReaders>) -> Self {
-        for (log, readers) in self.streams.logs().iter().zip(readers.iter().cycle()) {
+        for (log, readers) in self.streams.logs().iter().chain(self.streams.copies()).zip(readers.iter().cycle()) {
             log.view().set_readers(readers.clone());
         }
         Self { readers, ..self }
@@ -337,23 +348,27 @@ impl Agent for LogWriter {
         self.now = cycle.now;
         // Opening and closing segments is allowed here, because this thread blocks on the disk anyway.
         off_data_path(|| {
+            let copied = self.write_copies();
             let taken = self.receive_inherited().unwrap_or_else(|| self.receive());
             self.flush(taken > 0);
             let discarded = self.spool_failing().unwrap_or_else(|| self.abandon_if_due());
-            let work = taken + discarded + self.settle_inherited() + self.settle();
+            let work = copied + taken + discarded + self.settle_inherited() + self.settle();
             self.retainer.follow_writes(self.streams.retained_logs(), &self.disk_errors, self.now);
             work
         })
     }
 
     fn housekeeping(&mut self, now: Nanos) {
+        // The raft log gives back the space that its events take in the streams, which must not cost other events.
+        self.retainer.awaits_space =
+            self.streams.queue().is_some_and(|queue| queue.is_behind() && queue.trouble().is_none());
         if self.retainer.tick(self.streams.retained_logs(), &self.directory, &self.disk_errors, now)
             && let Some(maintenance) = &self.maintenance
         {
             maintenance.set_retention_problems(&self.retainer.problems);
         }
         if self.trims.as_mut().is_some_and(|trims| trims.take_due(now)) {
-            self.streams.logs_mut().iter_mut().for_each(EventLog::trim);
+            self.streams.retained_logs().iter_mut().for_each(EventLog::trim);
         }
         let counts = self.streams.retained_logs().iter().map(EventLog::counts);
         let sum = |of: fn(&super::log::LogCounts) -> u64| counts.clone().map(|counts| of(&counts)).sum();
@@ -369,7 +384,7 @@ impl Agent for LogWriter {
 
     fn blocking(&self) -> Blocking {
         let stuck = self.sources.iter().any(|source| source.batch.is_some());
-        match self.next_due().into_iter().chain(self.sync_poll_at).min() {
+        match self.next_due().into_iter().chain(self.sync_poll_at).chain(self.copies_retry_at()).min() {
             Some(due) => Blocking::Until(due),
             // Only a sync frees buffer space. If none is due, space is already available.
             None if stuck => Blocking::Forbidden,
@@ -380,7 +395,10 @@ impl Agent for LogWriter {
     fn close(&mut self) {
         self.maintenance = None;
         self.save_spool();
+        self.write_copies();
         self.retainer.close(self.streams.retained_logs(), &self.directory, self.now);
+        // The raft log has the events that a failure leaves out.
+        self.streams.copies_mut().for_each(|log| drop(log.close(self.now)));
         let mut is_clean = !self.replays.were_cut_short();
         for log in self.streams.logs_mut() {
             if let Err(error) = log.close(self.now) {

@@ -80,6 +80,8 @@ pub(crate) struct Retainer {
     pub updates: RetentionUpdates,
     /// The reasons why retention does not work as configured, as of the last tick.
     pub problems: Vec<String>,
+    /// Whether free space is about to return, so that no segment is deleted for it.
+    pub awaits_space: bool,
     min_free_bytes: u64,
     /// Indexed by stream, and initialized on the first run.
     streams: Vec<StreamState>,
@@ -195,7 +197,7 @@ impl Retainer {
         for (index, (log, state)) in logs.iter_mut().zip(&mut self.streams).enumerate() {
             let time_ns = state.advance(log, now);
             let retained = log.apply_retention(time_ns, now, |segment, limit| state.deleted.add(segment, limit));
-            if index < self.configured_count {
+            if index < self.configured_count || log.copy_state().is_some() {
                 note(disk_errors, &format!("retention of event log {}", log.stream()), retained);
             } else {
                 // New events do not depend on a former stream, and the operator may delete it at any time.
@@ -224,8 +226,10 @@ impl Retainer {
     /// Maintains `min_free_bytes` on each file system that has a stream.
     fn free_space(&mut self, logs: &mut [EventLog], now: Nanos) -> Result<(), StorageError> {
         let mut file_systems = BTreeMap::<u64, Members<'_>>::new();
-        for (log, state) in logs.iter_mut().zip(&mut self.streams).filter(|_| self.min_free_bytes > 0) {
-            if let Some(device) = log.device().filter(|_| state.failure.is_none()) {
+        for (log, state) in
+            logs.iter_mut().zip(&mut self.streams).filter(|_| self.min_free_bytes > 0 && !self.awaits_space)
+        {
+            if let Some(device) = log.device().filter(|_| state.failure.is_none() && log.yields_space()) {
                 file_systems.entry(device).or_default().push((log, &mut state.deleted));
             }
         }

@@ -6,24 +6,35 @@ use std::sync::Arc;
 
 use eventstream_core::acks::AckStatus;
 use eventstream_core::log_options::{Fsync, LogOptions, StreamSpec, StreamSpecs};
+use eventstream_replica::StreamQueue;
+use eventstream_replica::format::MAIN_STREAM;
 
 use super::directory::DataDirectory;
-use super::disk::Disk;
+use super::disk::{Disk, make_directory};
 use super::error::StorageError;
 use super::format::{Prefix, topic_of, unplaced_frame};
 use super::inventory::{Bounds, BoundsFile, listed_streams};
-use super::log::{EventLog, Recovery, Survey, Trust, View};
+use super::log::{CopyState, EventLog, Recovery, Survey, Trust, View};
 use super::retention_file;
 use super::topics::TopicFilter;
 
 /// All configured streams, open for writing.
 pub struct Streams {
-    /// The named streams in configuration order, the default stream, and then the former streams that are open.
+    /// The named streams in configuration order, the default stream, and then the replicated and the former streams
+    /// that are open.
     logs: Vec<EventLog>,
     /// One entry for each configured stream.
     filters: Vec<Vec<TopicFilter>>,
     /// The directories of the former streams to which retention cannot be applied, each with the reason.
     pub(crate) unmanaged: Vec<(PathBuf, String)>,
+    copying: Option<Copying>,
+}
+
+/// The source of the replicated streams' events, and the means to open further ones.
+struct Copying {
+    queue: Arc<StreamQueue>,
+    disk: Arc<dyn Disk>,
+    main: LogOptions,
 }
 
 impl Streams {
@@ -35,7 +46,7 @@ impl Streams {
         specs: impl Into<StreamSpecs>,
         after_crash: bool,
     ) -> Result<(Self, Vec<Recovery>), StorageError> {
-        let mut this = Self { logs: Vec::new(), filters: Vec::new(), unmanaged: Vec::new() };
+        let mut this = Self { logs: Vec::new(), filters: Vec::new(), unmanaged: Vec::new(), copying: None };
         let mut recovered = Vec::new();
         let StreamSpecs { named, default } = specs.into();
         for StreamSpec { topics, options } in
@@ -48,6 +59,58 @@ impl Streams {
             recovered.push(recovery);
         }
         Ok((this, recovered))
+    }
+
+    /// Opens this node's replicated streams, which get their events from `queue`. The default one is the main stream.
+    pub fn open_copies(
+        &mut self,
+        disk: &Arc<dyn Disk>,
+        directory: &DataDirectory,
+        StreamSpecs { named, default: main }: StreamSpecs,
+        queue: Arc<StreamQueue>,
+    ) -> Result<(), StorageError> {
+        make_directory(&**disk, &directory.stream(crate::directory::REPLICATED))?;
+        self.copying = Some(Copying { queue, disk: disk.clone(), main: main.clone() });
+        let mut former = directory.replicated_streams()?;
+        let named = named.into_iter().map(|spec| (spec.options.stream.clone(), spec.options));
+        for (key, options) in named.chain([(MAIN_STREAM.to_owned(), main)]) {
+            former.retain(|other| *other != key);
+            self.open_copy(directory, key, options)?;
+        }
+        former.iter().try_for_each(|key| self.open_former_copy(directory, key))
+    }
+
+    /// Opens a replicated stream that is not configured. It has its last limits, or else those of the main stream.
+    pub(crate) fn open_former_copy(&mut self, directory: &DataDirectory, key: &str) -> Result<(), StorageError> {
+        let Some(Copying { main, .. }) = &self.copying else { return Ok(()) };
+        let saved = retention_file::FILE.read(directory.path()).ok().flatten().unwrap_or_default();
+        let (retention_bytes, retention_age) =
+            *saved.limits.get(key).unwrap_or(&(main.retention_bytes, main.retention_age));
+        let options = LogOptions { stream: key.to_owned(), retention_bytes, retention_age, ..main.clone() };
+        self.open_copy(directory, key.to_owned(), options)
+    }
+
+    fn open_copy(&mut self, directory: &DataDirectory, key: String, options: LogOptions) -> Result<(), StorageError> {
+        let Some(Copying { queue, disk, .. }) = &self.copying else { return Ok(()) };
+        let options = LogOptions { is_copy: true, fsync: Fsync::Never, prewrites: false, ..options };
+        let (log, _) = EventLog::open(disk.clone(), &directory.replicated_stream(&key), options)?;
+        queue.reset(&key, log.epoch(), log.next_offset());
+        log.view().set_copy(CopyState::new(key, queue.clone()));
+        self.logs.push(log);
+        Ok(())
+    }
+
+    pub(crate) fn queue(&self) -> Option<Arc<StreamQueue>> {
+        self.copying.as_ref().map(|copying| copying.queue.clone())
+    }
+
+    /// Returns the replicated streams: the named ones in configuration order, the main stream, and the former ones.
+    pub fn copies(&self) -> impl Iterator<Item = &EventLog> {
+        self.logs[self.filters.len()..].iter().filter(|log| log.copy_state().is_some())
+    }
+
+    pub fn copies_mut(&mut self) -> impl Iterator<Item = &mut EventLog> {
+        self.logs[self.filters.len()..].iter_mut().filter(|log| log.copy_state().is_some())
     }
 
     /// Returns the index of the first stream whose filters match `topic`, or of the default stream.
@@ -111,7 +174,7 @@ impl Streams {
     pub fn former(&self, disk: &Arc<dyn Disk>, directory: &DataDirectory) -> Result<Vec<Arc<View>>, StorageError> {
         let mut views = Vec::new();
         for name in self.former_names(directory)? {
-            let open = self.logs.iter().find(|log| log.stream() == name);
+            let open = self.logs.iter().find(|log| log.stream() == name && log.copy_state().is_none());
             views.push(open.map_or_else(|| read_only_view(disk, directory, &name), |log| Ok(log.view()))?);
         }
         views.retain(|view| view.end_offset() > 0);
@@ -132,7 +195,7 @@ impl Streams {
         &mut self.logs[..self.filters.len()]
     }
 
-    /// Returns the configured streams, followed by the former streams that are open.
+    /// Returns the configured local streams, followed by all others that are open.
     pub(crate) fn retained_logs(&mut self) -> &mut [EventLog] {
         &mut self.logs
     }

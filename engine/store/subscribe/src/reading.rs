@@ -92,12 +92,24 @@ impl Streams {
         self
     }
 
-    /// Adds the replicated stream as the first stream, because its topics take precedence over those of other streams.
-    pub fn with_replicated(mut self, replicated: Option<(Arc<View>, Vec<TopicFilter>)>) -> Self {
-        if let Some((view, topics)) = replicated {
-            self.0.insert(0, Stream { is_replicated: true, topics, ..Stream::new(view) });
-        }
+    /// Puts the replicated streams first: the named ones, the main one, and then the former ones, which have no topics.
+    pub fn with_replicated(mut self, replicated: Vec<(Arc<View>, Option<Vec<TopicFilter>>)>) -> Self {
+        let stream = |(view, topics): (_, Option<_>)| {
+            let (is_former, topics) = (topics.is_none(), topics.unwrap_or_default());
+            Stream { is_replicated: true, is_former, topics, ..Stream::new(view) }
+        };
+        self.0.splice(..0, replicated.into_iter().map(stream));
         self
+    }
+
+    /// Returns the name of `cluster.stream`.
+    pub(crate) fn main_replicated(&self) -> &str {
+        self.0.iter().rfind(|stream| stream.is_replicated && !stream.is_former).map_or("", |stream| &stream.view.stream)
+    }
+
+    /// Returns the name under which the cluster's log knows a replicated stream.
+    pub(crate) fn key_in_cluster<'s>(&self, stream: &'s str) -> &'s str {
+        if stream == self.main_replicated() { eventstream_replica::format::MAIN_STREAM } else { stream }
     }
 
     /// Returns the streams for searches. `is_serving` returns whether this node's replicated stream is up to date.

@@ -106,9 +106,10 @@ pub(crate) fn open_cursor(
     Ok((cursor, if resume.is_some() { starts } else { Vec::new() }))
 }
 
-/// Returns whether all topics of a subscription are in the replicated stream, so that any node can serve it.
+/// Returns whether all topics of a subscription are in replicated streams, so that any node can serve it.
 pub fn is_replicated(streams: &Streams, asked: &Subscribe) -> bool {
-    streams.is_replicated(only_stream(asked).unwrap_or_else(|| streams.main_stream(&asked.filter)))
+    let read = only_stream(asked).map_or_else(|| streams.of_filter(&asked.filter), |only| vec![only]);
+    !read.is_empty() && read.iter().all(|stream| streams.is_replicated(stream))
 }
 
 /// Returns the stream that a subscription is restricted to, if any.

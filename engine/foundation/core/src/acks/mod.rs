@@ -98,6 +98,8 @@ pub const FORWARDED: u32 = u32::MAX - 2;
 pub const FROM_INPUT: u32 = u32::MAX;
 /// The ordinal reserved for an event that a handler emitted in a tick.
 pub const FROM_TICK: u32 = u32::MAX - 1;
+/// Added to the ordinal of a discarded input, of which the replicated log keeps only the id.
+pub const DISCARDED: u32 = 1 << 30;
 
 /// Whether the event was replayed from the dead letter queue.
 #[inline]

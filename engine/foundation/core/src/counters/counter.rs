@@ -142,6 +142,8 @@ scalars! {
     HANDLER_PANICS = "handler_panics",
     /// Ticks in which a handler panicked. Included in `handler_panics`.
     HANDLER_TICK_PANICS = "handler_tick_panics",
+    /// Calls of `emit` that failed in a tick. No dead letter shows these.
+    HANDLER_TICK_EMITS_FAILED = "handler_tick_emits_failed",
     /// Events delayed because an earlier event on the same topic was being retried. This is not a final outcome.
     EVENTS_HELD_BACK = "events_held_back",
     /// Windows closed because they reached `max_events`.

@@ -97,6 +97,16 @@ impl Parser {
         Self { limits, transport, max_priority, hash: TopicHash::new(hash_seed), ignored_flags: 0 }
     }
 
+    /// Returns the limits that the parser enforces.
+    pub const fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    /// Returns a parser for frames that another node has accepted under its own limits.
+    pub fn without_limits(&self) -> Self {
+        Self { limits: Limits { frame_bytes: u32::MAX, topic_bytes: u16::MAX }, ..self.clone() }
+    }
+
     /// Returns a parser for a stream of frames that the engine itself has written, which may have typed rows.
     pub fn with_rows(&self) -> Self {
         Self { ignored_flags: FLAG_ROW, ..self.clone() }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 /// The address and port from which a slot's data was sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
     /// The IPv6 address, or the IPv4-mapped form of an IPv4 address.
     pub address: [u8; 16],
@@ -12,8 +12,19 @@ pub struct Peer {
 
 impl Peer {
     pub const NONE: Self = Self { address: [0; 16], port: 0 };
+    /// The sender of an event that a handler has emitted to a replicated topic.
+    pub const HANDLER: Self = Self { address: (2u128 << 32).to_be_bytes(), port: 0 };
     /// Size of the serialized peer that precedes a copied event, in bytes.
     pub const BYTES: usize = 18;
+
+    /// Returns the sender of an event that a cluster node has received on a TCP connection.
+    pub const fn of_connection(number: u32) -> Self {
+        Self { address: (1 << 32 | number as u128).to_be_bytes(), port: 0 }
+    }
+
+    pub fn connection(&self) -> Option<u32> {
+        Some(u128::from_be_bytes(self.address) as u32).filter(|number| *self == Self::of_connection(*number))
+    }
 
     #[inline]
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
@@ -29,7 +40,7 @@ impl Peer {
     }
 
     pub fn socket_address(&self) -> SocketAddr {
-        let address = Ipv6Addr::from(self.address);
+        let address = if self.connection().is_some() { Ipv6Addr::UNSPECIFIED } else { self.address.into() };
         let address = address.to_ipv4_mapped().map_or(IpAddr::V6(address), IpAddr::V4);
         SocketAddr::new(address, self.port)
     }

@@ -78,7 +78,7 @@ fn stream_problem(config: &Config, feeds: &[&Feed<'_>], bridge: &BridgeOutline) 
         let problem = format!("no input stores these topics in `{stream}`; they are in: {}", streams.join(", "));
         return (!streams.contains(&stream)).then_some(("stream", problem));
     }
-    let is_replicated = |feed: &Feed<'_>| config.cluster.is_on() && *feed.streams(config)[0] == *config.cluster.stream;
+    let is_replicated = |feed: &Feed<'_>| config.is_replicated(feed.streams(config)[0]);
     let other = feeds.iter().find(|feed| is_replicated(feed) != is_replicated(feeds[0]))?;
     let (first, other) = (&feeds[0].topic, &other.topic);
     let problem = format!("only one of {first} and {other} is replicated; use one bridge with `stream` for each");

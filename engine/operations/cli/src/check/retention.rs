@@ -29,7 +29,7 @@ pub fn warnings(config: &Config) -> Vec<String> {
         Err(_) => return warnings,
     };
     let (layouts, mut catalog) = (SavedLayouts::of(&directory), None);
-    let replicated = config.cluster.is_on().then(|| config.cluster.stream.to_string());
+    let replicated = routes.iter().map(|(name, _)| (*name).to_owned()).filter(|name| config.is_replicated(name));
     for from in directory.streams().unwrap_or_default().into_iter().chain(replicated) {
         let configured = limits(config, &from);
         let Some((bytes, age)) = configured.or_else(|| last_limits(&directory, &from)) else { continue };
@@ -64,7 +64,8 @@ const UNCERTAIN: &str = "may have stored events";
 /// Returns the size and age limits of a configured stream.
 fn limits(config: &Config, stream: &str) -> Option<(u64, Option<Duration>)> {
     if config.cluster.is_on() && *config.cluster.stream == *stream {
-        return Some((config.cluster.retention_bytes, config.replicated_retention_age()));
+        let policy = config.main_stream_policy();
+        return Some((policy.retention_bytes, policy.retention_age));
     }
     let (_, policy) = config.storage.policies().find(|(name, _)| *name == stream)?;
     Some((policy.retention_bytes, policy.retention_age))

@@ -75,15 +75,18 @@ fn ports(config @ Config { listen, tcp, tls, admin, access, .. }: &Config) -> Ve
     lines
 }
 
-fn storage(Config { storage, cluster, .. }: &Config) -> Vec<String> {
+fn storage(config @ Config { storage, cluster, .. }: &Config) -> Vec<String> {
     let Some(directory) = &storage.directory else {
         return vec!["nothing is stored, because storage.directory is not set".to_owned()];
     };
-    let mut lines =
-        Vec::from_iter(cluster.is_on().then(|| format!("the cluster replicates {}", list(&cluster.topics))));
+    let topics = if cluster.spares_realtime() { "every stored topic".to_owned() } else { list(cluster.filters()) };
+    let mut lines = Vec::from_iter(cluster.is_on().then(|| format!("the cluster replicates {topics}")));
+    let has_rest = !cluster.filters().iter().any(|filter| filter.as_str() == "#");
     let rest = if storage.streams.is_empty() && !cluster.is_on() { "events" } else { "other events" };
     let streams = storage.streams.iter().map(|stream| (list(&stream.topics), &stream.policy));
-    for (topics, policy) in streams.chain([(rest.to_owned(), &storage.policy)]) {
+    let main = cluster.is_on().then(|| config.main_stream_policy());
+    let replicated = main.iter().map(|policy| ("replicated events".to_owned(), policy));
+    for (topics, policy) in streams.chain(replicated).chain(has_rest.then(|| (rest.to_owned(), &storage.policy))) {
         let age = policy.retention_age.map(|age| format!("for {}, or ", age_text(age))).unwrap_or_default();
         lines.push(format!(
             "{} keeps {topics} {age}until they exceed {}",

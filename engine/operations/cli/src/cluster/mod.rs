@@ -4,10 +4,12 @@ mod recover;
 mod verify;
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use eventstream_admin::{ClusterRequest, Request};
+use eventstream_cluster::driver::RECOVERING_ROLE;
 use eventstream_replication::{ClusterNodeReport, ClusterOverview};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -21,8 +23,14 @@ use crate::{print, print_text};
 /// Interval between checks on whether a new node has caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How long `health` waits for a voter to apply the entries that were committed, and how often it checks.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(20);
+/// The exit code of `health` while writes work, but the cluster cannot afford to lose another node.
+const DEGRADED: u8 = 3;
+
 /// Exit codes: 0 on success; 1 if the cluster is unhealthy, its logs differ, or it was not recovered; 2 if the command
-/// failed.
+/// failed; 3 if the cluster is degraded.
 #[derive(Args)]
 pub(crate) struct ClusterOptions {
     #[command(subcommand)]
@@ -40,7 +48,8 @@ enum ClusterCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Checks the cluster's health by committing an empty log entry, and prints how long that took.
+    /// Checks the cluster's health by committing an empty log entry, and prints how long that took. Exits with 3 while
+    /// writes work, but a voter is down or behind. Use it between the restarts of nodes, and `/readyz` for probes.
     Health,
     /// Reads the log on every node and compares the copies. Nodes repair any corruption that is found.
     Verify,
@@ -87,15 +96,15 @@ struct NewNode {
 }
 
 impl ClusterOptions {
-    /// Runs the command. Returns false if the cluster is unhealthy, its logs differ, or it was not recovered.
-    pub fn run(&self) -> Result<bool, String> {
+    pub fn run(&self) -> Result<ExitCode, String> {
+        let code = |is_success: bool| ExitCode::from(u8::from(!is_success));
         match &self.command {
             ClusterCommand::Status { json: true } => {
                 print(format_args!("{:#}", self.ask::<Value>(ClusterRequest::Overview)?))?;
             }
             ClusterCommand::Status { json: false } => print_text(&table(&self.ask(ClusterRequest::Overview)?))?,
             ClusterCommand::Health => return self.health(),
-            ClusterCommand::Verify => return verify(self),
+            ClusterCommand::Verify => return verify(self).map(code),
             ClusterCommand::Add(new) => self.add(new)?,
             ClusterCommand::Remove { node, force } => self.remove(*node, *force)?,
             ClusterCommand::Replace { old, new } => {
@@ -108,39 +117,47 @@ impl ClusterOptions {
             }
             ClusterCommand::Recover { accept_loss } => {
                 print_text(&recover(self.config.as_deref(), *accept_loss)?)?;
-                return Ok(*accept_loss);
+                return Ok(code(*accept_loss));
             }
         }
-        Ok(true)
+        Ok(ExitCode::SUCCESS)
     }
 
     fn ask<V: DeserializeOwned>(&self, request: ClusterRequest) -> Result<V, String> {
         ask(&Request::Cluster(request), self.config.as_deref())
     }
 
-    fn health(&self) -> Result<bool, String> {
-        match self.ask::<Value>(ClusterRequest::Probe) {
+    fn health(&self) -> Result<ExitCode, String> {
+        let query = || self.ask::<ClusterOverview>(ClusterRequest::Overview);
+        match self.ask::<f64>(ClusterRequest::Probe) {
             Ok(seconds) => {
-                let ms = seconds.as_f64().unwrap_or_default() * 1e3;
-                print(format!("healthy: a log entry was replicated to a majority of nodes in {ms:.1} ms"))?;
-                let status: Value = ask(&Request::Status, self.config.as_deref()).unwrap_or_default();
-                if let Some(problem) = status["cluster"]["trouble"]["message"].as_str() {
-                    print(format!("warning: {problem}"))?;
+                let (mut overview, began) = (query()?, Instant::now());
+                let wanted = overview.nodes.iter().map(|node| node.committed_entry).max().unwrap_or_default();
+                // A voter that has only not caught up yet gets a moment for that.
+                while overview.nodes.iter().any(|node| node.role.is_some() && weakness(node, wanted).is_some())
+                    && began.elapsed() < CATCH_UP_TIMEOUT
+                {
+                    std::thread::sleep(CATCH_UP_INTERVAL);
+                    overview = query()?;
                 }
-                Ok(true)
+                let weaknesses = Vec::from_iter(overview.nodes.iter().filter_map(|node| weakness(node, wanted)));
+                let (word, ms) = (if weaknesses.is_empty() { "healthy" } else { "degraded" }, seconds * 1e3);
+                print(format!("{word}: a log entry was replicated to a majority of nodes in {ms:.1} ms"))?;
+                weaknesses.iter().try_for_each(print)?;
+                overview.trouble.iter().try_for_each(|problem| print(format!("warning: {problem}")))?;
+                Ok(if weaknesses.is_empty() { ExitCode::SUCCESS } else { DEGRADED.into() })
             }
             // Fetch the cause from the engine. If the engine is unreachable, the command fails instead.
             Err(why) => {
-                let overview: ClusterOverview = self.ask(ClusterRequest::Overview)?;
-                print(format!("not healthy: {}", overview.trouble.unwrap_or(why)))?;
-                Ok(false)
+                print(format!("not healthy: {}", query()?.trouble.unwrap_or(why)))?;
+                Ok(ExitCode::FAILURE)
             }
         }
     }
 
     fn add(&self, NewNode { node, address }: &NewNode) -> Result<(), String> {
         self.ask::<Value>(ClusterRequest::Add { node: *node, address: address.clone() })?;
-        print(format!("node {node} is catching up"))?;
+        print(format!("node {node} is catching up; if this lasts, run `eventstream status` on it"))?;
         while self.ask::<Value>(ClusterRequest::Promote { node: *node })? != Value::Bool(true) {
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -162,6 +179,18 @@ impl ClusterOptions {
         }
         print(format!("node {node} was removed and can now be stopped"))
     }
+}
+
+/// Describes a voter that is down, has a problem, or has not applied the entry `wanted`.
+fn weakness(node: &ClusterNodeReport, wanted: u64) -> Option<String> {
+    let ClusterNodeReport { member, role, applied_entry, .. } = node;
+    let cause = match &member.trouble {
+        Some(trouble) if role.is_none() => format!("is down: {trouble}"),
+        Some(trouble) if node.is_filling_streams || role.as_deref() == Some(RECOVERING_ROLE) => trouble.clone(),
+        _ if *applied_entry < wanted => format!("is {} entries behind", wanted - applied_entry),
+        _ => return None,
+    };
+    member.votes.then(|| format!("node {} ({}) {cause}", member.node, member.address))
 }
 
 /// Fails if removing a voter would leave the reachable nodes without a majority. The cluster could then commit nothing,
@@ -240,6 +269,21 @@ mod tests {
     fn node(id: u64) -> ClusterNodeReport {
         let member = ClusterMember { node: id, ..ClusterMember::default() };
         ClusterNodeReport { member, role: Some("follower".into()), ..ClusterNodeReport::default() }
+    }
+
+    #[test]
+    fn only_a_voter_that_is_down_or_behind_degrades_the_cluster() {
+        let weakness_of = |change: fn(&mut ClusterNodeReport)| {
+            let mut report = ClusterNodeReport { applied_entry: 9, ..node(2) };
+            (report.member.votes, report.member.trouble) = (true, Some("the cause".into()));
+            change(&mut report);
+            weakness(&report, 9).map(|text| text.replace("node 2 () ", ""))
+        };
+        assert_eq!(weakness_of(|_| {}), None);
+        assert_eq!(weakness_of(|node| node.role = None).unwrap(), "is down: the cause");
+        assert_eq!(weakness_of(|node| node.applied_entry = 2).unwrap(), "is 7 entries behind");
+        assert_eq!(weakness_of(|node| node.is_filling_streams = true).unwrap(), "the cause");
+        assert_eq!(weakness_of(|node| (node.role, node.member.votes) = (None, false)), None);
     }
 
     #[test]

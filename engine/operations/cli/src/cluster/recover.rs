@@ -4,14 +4,14 @@
 use std::path::Path;
 
 use eventstream_cluster::Directory;
-use eventstream_cluster::format::Tip;
+use eventstream_cluster::format::{MAIN_STREAM, StreamEnds, Tip};
 use eventstream_cluster::log::{Archive, Corruption};
 use eventstream_cluster::recovery::{RecoveryError, Survivor, mark_corruption_lost};
 use eventstream_cluster::{OpenError, read_identity};
 use eventstream_config::Config;
 use eventstream_data_cli::locked;
 use eventstream_replication::NAME;
-use eventstream_storage::disk::keep_owner;
+use eventstream_storage::disk::{RealDisk, keep_owner};
 
 /// Recovers the configured node if `accepts_loss` is true, and otherwise only describes its log. Returns the text to
 /// print.
@@ -23,7 +23,8 @@ pub(super) fn recover(config: Option<&Path>, accepts_loss: bool) -> Result<Strin
     };
     let lock = locked(directory, "cluster recover")?;
     let dir = directory.join(NAME);
-    let text = recover_in(&dir, address, config.dedup.window.as_nanos() as u64, accepts_loss);
+    let stored = lock.replicated_ends(&RealDisk).map_err(|error| error.to_string())?;
+    let text = recover_in(&dir, address, stored, config.dedup.window.as_nanos() as u64, accepts_loss);
     // Fix ownership even after an error, because the engine may run as a different user than this command.
     std::fs::read_dir(&dir).into_iter().flatten().flatten().for_each(|file| keep_owner(&file.path()));
     if accepts_loss && text.is_ok() {
@@ -42,7 +43,13 @@ pub(super) fn recover(config: Option<&Path>, accepts_loss: bool) -> Result<Strin
     })
 }
 
-fn recover_in(dir: &Path, address: &str, window_ns: u64, accepts_loss: bool) -> Result<String, RecoveryError> {
+fn recover_in(
+    dir: &Path,
+    address: &str,
+    stored: StreamEnds,
+    window_ns: u64,
+    accepts_loss: bool,
+) -> Result<String, RecoveryError> {
     if !dir.try_exists()? {
         return Err(OpenError::NoIdentity.into());
     }
@@ -70,11 +77,13 @@ fn recover_in(dir: &Path, address: &str, window_ns: u64, accepts_loss: bool) -> 
     }
     let survivor = open()?;
     let tip = survivor.state().tip;
-    let (has, next_offset) = (describe(node, tip, &corruption), tip.next_offset);
-    let epoch = survivor.recover(address)?.epoch;
+    let has = describe(node, tip, &corruption);
+    let main_end = |ends: &StreamEnds| ends.get(MAIN_STREAM).copied().unwrap_or(0);
+    let next_offset = main_end(&survivor.state().stream_ends()).max(main_end(&stored));
+    let epoch = survivor.recover(address, stored)?.epoch;
     Ok(format!(
         "{has}\nnode {node} is now the only member of a new cluster; epoch {epoch} begins at offset \
-         {next_offset}\nStart the engine. Events are stored on only one disk until you add nodes with new ids: \
+         {next_offset} of cluster.stream\nStart the engine. Events are stored on only one disk until you add nodes with new ids: \
          eventstream cluster add ID HOST:PORT\n"
     ))
 }
@@ -86,7 +95,7 @@ fn describe(node: u64, Tip { index, term, next_offset, .. }: Tip, corruption: &[
          {next_offset}"
     );
     for part in corruption.iter().filter(|part| !part.entries.is_empty()) {
-        text += &format!("\nthe following data is corrupt on this node and would be lost during recovery: {part}");
+        text += &format!("\nthe raft log is corrupt in {part}; recovery loses the events that no stream has yet");
     }
     text
 }

@@ -1,4 +1,4 @@
-//! `eventstream cluster verify`: checks the log on every node for corruption, and reports differences between nodes.
+//! `eventstream cluster verify`: checks the raft log and the streams on every node for corruption, and reports differences between nodes.
 //! The logs are read incrementally.
 
 use std::collections::BTreeMap;
@@ -31,43 +31,53 @@ pub(super) fn verify(cluster: &ClusterOptions) -> Result<bool, String> {
     let overview: ClusterOverview = cluster.ask(ClusterRequest::Overview)?;
     let until = overview.nodes.iter().map(|node| node.applied_entry).max().unwrap_or_default();
     let mut results = Results { until, trouble: overview.trouble.clone(), ..Results::default() };
-    let mut next = Some(0);
     for node in overview.nodes.iter().filter(|node| node.role.is_none()) {
         results.failed.insert(node.member.node, node.member.trouble.clone().unwrap_or_default());
     }
-    let progress = Progress::shown_unless(false, "entries verified");
-    while let Some(from) = next {
-        progress.set(from);
-        let is_left = |node: &u64| !results.failed.contains_key(node);
-        let nodes: Vec<u64> = overview.nodes.iter().map(|node| node.member.node).filter(is_left).collect();
-        let step = cluster.ask(ClusterRequest::Verify { nodes, from, until })?;
-        let step: VerifyStep =
-            serde_json::from_value(step).map_err(|error| format!("invalid response from the engine: {error}"))?;
-        next = step.next;
-        results.add(step.nodes);
-        results.lost.extend(step.lost);
+    let streams = overview.streams.iter().filter(|(.., end)| *end > 0).map(Some);
+    for stream in [None].into_iter().chain(streams) {
+        let progress =
+            Progress::shown_unless(false, if stream.is_some() { "events verified" } else { "entries verified" });
+        let mut next = Some(0);
+        while let Some(from) = next {
+            progress.set(from);
+            let is_left = |node: &u64| !results.failed.contains_key(node);
+            let nodes: Vec<u64> = overview.nodes.iter().map(|node| node.member.node).filter(is_left).collect();
+            let step: VerifyStep = cluster.ask(match stream {
+                Some((_, key, end)) => ClusterRequest::VerifyStream { nodes, stream: key.clone(), from, until: *end },
+                None => ClusterRequest::Verify { nodes, from, until },
+            })?;
+            next = step.next;
+            results.add(step, stream.map(|(name, ..)| name.as_str()));
+        }
     }
-    drop(progress);
     let (text, is_equal) = results.report(&overview.nodes);
     print_text(&text).map(|()| is_equal)
 }
 
 impl Results {
-    fn add(&mut self, nodes: Vec<(u64, NodeRead)>) {
+    fn add(&mut self, VerifyStep { nodes, lost, .. }: VerifyStep, stream: Option<&str>) {
+        let unit = stream.map_or_else(|| "entries".to_owned(), |name| format!("in stream {name}, offsets"));
+        let located = |part: String| stream.map_or(part.clone(), |name| format!("{part} of stream {name}"));
+        self.lost.extend(lost.into_iter().map(|(node, part)| (node, located(part))));
         let mut copies: BTreeMap<(u64, u64, u32), Vec<String>> = BTreeMap::new();
         for (node, read) in nodes {
             match read {
                 NodeRead::Intact { first, last, checksum } => {
-                    self.read.entry(node).or_insert((first, last)).1 = last;
+                    if stream.is_none() {
+                        self.read.entry(node).or_insert((first, last)).1 = last;
+                    }
                     copies.entry((first, last, checksum)).or_default().push(node.to_string());
                 }
-                NodeRead::Corrupt(parts) => self.corrupt.entry(node).or_default().extend(parts),
+                NodeRead::Corrupt(parts) => {
+                    self.corrupt.entry(node).or_default().extend(parts.into_iter().map(located))
+                }
                 NodeRead::Failed(why) => drop(self.failed.insert(node, why)),
             }
         }
         if copies.len() > 1 {
             let line = |((first, last, checksum), nodes): (&(u64, u64, u32), &Vec<String>)| {
-                format!("entries {first} to {last} have the checksum {checksum:08x} on node {}\n", nodes.join(", "))
+                format!("{unit} {first} to {last} have the checksum {checksum:08x} on node {}\n", nodes.join(", "))
             };
             self.difference.get_or_insert_with(|| copies.iter().map(line).collect());
         }
@@ -139,7 +149,7 @@ mod tests {
             ClusterNodeReport { member, ..ClusterNodeReport::default() }
         };
         let mut results = Results::default();
-        results.add((1..).zip(reads).collect());
+        results.add(VerifyStep { nodes: (1..).zip(reads).collect(), ..VerifyStep::default() }, None);
         let (text, is_equal) = results.report(&[1, 2, 3].map(node));
         assert!(!text.contains("replace"), "{text}");
         (text, is_equal)
@@ -159,7 +169,7 @@ mod tests {
     fn logs_are_not_equal_if_a_node_lags_or_the_command_runs_on_a_removed_node() {
         let report = |until, trouble: Option<&str>| {
             let mut results = Results { until, trouble: trouble.map(str::to_owned), ..Results::default() };
-            results.add(vec![(0, intact(5))]);
+            results.add(VerifyStep { nodes: vec![(0, intact(5))], ..VerifyStep::default() }, None);
             let (text, is_equal) = results.report(&[ClusterNodeReport::default()]);
             assert_eq!(text.contains("are equal"), is_equal, "{text}");
             is_equal

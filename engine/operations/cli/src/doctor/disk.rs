@@ -137,7 +137,7 @@ fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
             ("storage.buffer_bytes", storage.buffer_bytes),
             ("dlq.failed_disk_bytes", dlq.failed_disk_bytes),
             ("dlq.shed_disk_bytes", dlq.shed_disk_bytes),
-            ("cluster.retention_bytes", cluster.retention_bytes),
+            ("cluster.retention_bytes", cluster.retention_bytes.unwrap_or_default()),
         ];
         let streams = storage.streams.iter().enumerate();
         let streams = streams

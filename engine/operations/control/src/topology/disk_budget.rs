@@ -39,7 +39,8 @@ impl DiskSpace {
         let existing = directory.ancestors().find(|path| path.is_dir())?;
         let size_bytes = rustix::fs::statvfs(existing).ok().map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize))?;
         let streams = config.storage.policies().map(|(stream, _)| directory.join("log").join(stream));
-        let others = ["dlq"].into_iter().chain(config.cluster.is_on().then_some("cluster"));
+        let others =
+            ["dlq"].into_iter().chain(["cluster", "log/@cluster"].into_iter().filter(|_| config.cluster.is_on()));
         let stream_bytes = stream_bytes.unwrap_or_else(|| streams.map(|path| allocated(&path)).sum());
         let own_bytes = stream_bytes + others.map(|name| allocated(&directory.join(name))).sum::<u64>();
         Some(Self { size_bytes, available_bytes: RealDisk.free_bytes(existing)?.saturating_add(own_bytes) })
@@ -75,7 +76,8 @@ fn stored_bytes(config: &Config, retained: impl Fn(&StreamPolicy) -> u64) -> u64
     let prewritten =
         |policy: &StreamPolicy| if policy.fsync == FsyncPolicy::Always { storage.segment_bytes } else { 0 };
     let streams: u64 = storage.policies().map(|(_, policy)| indexed(retained(policy)) + prewritten(policy)).sum();
-    let replicated = if cluster.is_on() { indexed(cluster.retention_bytes + 2 * storage.segment_bytes) } else { 0 };
+    let replicated =
+        if cluster.is_on() { indexed(retained(&config.main_stream_policy()) + config.raft_log_bytes()) } else { 0 };
     // A dead letter queue has eight segments, and its limit includes its reserve.
     let letters = [dlq.failed_disk_bytes, dlq.shed_disk_bytes].map(|bytes| bytes + index_bytes(bytes, bytes / 8));
     streams + replicated + letters.iter().sum::<u64>() + METADATA_BYTES
@@ -173,7 +175,7 @@ fn sizes(Config { storage, dlq, .. }: &mut Config) -> [(&'static str, &mut u64);
 fn reserved_bytes(config: &Config, may_lower: MayLower<'_>) -> u64 {
     let mut config = capped(config, 0, may_lower);
     let streams: u64 = config.storage.policies().map(|(_, policy)| policy.retention_bytes).sum();
-    let replicated = if config.cluster.is_on() { config.cluster.retention_bytes } else { 0 };
+    let replicated = if config.cluster.is_on() { config.main_stream_policy().retention_bytes } else { 0 };
     let letters = sizes(&mut config).into_iter().take(2).filter(|(key, _)| !may_lower(key)).map(|(_, bytes)| *bytes);
     streams + replicated + letters.sum::<u64>()
 }
@@ -212,6 +214,11 @@ fn lowered(config: &Config, target_bytes: u64, may_lower: MayLower<'_>) -> Optio
 /// Returns a copy of the configuration with each stream's `retention_bytes` capped at `cap_bytes`.
 fn capped(config: &Config, cap_bytes: u64, may_lower: MayLower<'_>) -> Config {
     let mut config = config.clone();
+    // An upgraded node can have a limit of its own although the key is not set.
+    let main_bytes = config.main_stream_policy().retention_bytes;
+    if main_bytes != config.storage.policy.retention_bytes {
+        config.cluster.retention_bytes = Some(main_bytes);
+    }
     let is_replicated = config.cluster.is_on() && may_lower("cluster.retention_bytes");
     let Config { storage, cluster, .. } = &mut config;
     let named = storage.streams.iter_mut().enumerate();
@@ -219,7 +226,7 @@ fn capped(config: &Config, cap_bytes: u64, may_lower: MayLower<'_>) -> Config {
     // A stream without its own limit inherits that of the section.
     let policies = named.map(|(_, stream)| &mut stream.policy).chain([&mut storage.policy]);
     let limits = policies.filter(|_| may_lower("storage.retention_bytes")).map(|policy| &mut policy.retention_bytes);
-    for bytes in limits.chain(is_replicated.then_some(&mut cluster.retention_bytes)) {
+    for bytes in limits.chain(cluster.retention_bytes.as_mut().filter(|_| is_replicated)) {
         *bytes = cap_bytes.min(*bytes);
     }
     config

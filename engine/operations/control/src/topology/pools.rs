@@ -6,7 +6,7 @@ use eventstream_config::{Topic, storage_options::fitted_letter_buffer_bytes};
 use eventstream_core::acks::Ack;
 use eventstream_core::dedup::DedupTable;
 use eventstream_core::frame::Class;
-use eventstream_core::memory::{Event, Slab};
+use eventstream_core::memory::{BYTES_BEFORE_COPY, Event, Slab};
 use eventstream_core::user::UserTag;
 use eventstream_dispatch::{MATCHED_TOPICS_BYTES, TopicTable};
 use eventstream_nic::PACKET_HEADROOM_BYTES;
@@ -115,7 +115,8 @@ pub(super) fn pools(
     let dispatchers = Vec::from_iter(in_path_order(runners).into_iter().filter(|agent| agent.role == Role::Dispatcher));
     if config.cluster.is_on() {
         // Each slot holds a batch.
-        let slot_bytes = tagged_slot_bytes(config).max(BATCH_SLOT_BYTES as u64);
+        let frame_bytes = config.limits.frame_bytes as usize + BYTES_BEFORE_COPY;
+        let slot_bytes = frame_bytes.next_power_of_two().max(BATCH_SLOT_BYTES) as u64;
         add(ADMISSION.into(), CLUSTER_SLOTS, slot_bytes, None);
         add(FORWARDING.into(), CLUSTER_SLOTS, slot_bytes, None);
         add(CLUSTER_RETRY.into(), retry_slots(config), SPILL_SLOT_BYTES, None);
@@ -217,7 +218,7 @@ pub(super) fn other_bytes(config: &Config, agents: &[&AgentPlan], shards: usize)
     let mpsc = ingest_agents * queue_bytes(config.queues.mpsc_depth);
     let dispatchers = shards * u64::from(config.dispatchers);
     let spsc = dispatchers * workers * 2 * queue_bytes(config.queues.spsc_depth);
-    let filtering = if config.topics.iter().any(Topic::is_filter) { dispatchers } else { 0 };
+    let filtering = if config.cluster.is_on() || config.topics.iter().any(Topic::is_filter) { dispatchers } else { 0 };
     let topics = TopicTable::bytes(config.topics.len()) as u64 + filtering * MATCHED_TOPICS_BYTES;
     let dedup = DedupTable::EMPTY_BYTES as u64;
     let ack_senders = u64::from(config.dispatchers) + workers + u64::from(config.storage.directory.is_some());

@@ -84,7 +84,7 @@ impl Export {
 
     fn streams(&self, directory: &DataDirectory) -> Result<Vec<String>, String> {
         let mut streams = super::local_streams(directory)?;
-        streams.extend(replicated::stream_name(directory).filter(|name| !streams.contains(name)));
+        streams.extend(replicated::stream_names(directory).into_iter().map(|(name, _)| name));
         let all = streams.join(", ");
         match &self.stream {
             Some(wanted) if streams.contains(wanted) => Ok(vec![wanted.clone()]),
@@ -183,10 +183,15 @@ impl Export {
 }
 
 fn view(directory: &DataDirectory, stream: &str) -> Result<Arc<View>, String> {
-    if replicated::stream_name(directory).is_some_and(|name| name == stream) {
-        let replicated = Replicated::open(directory, stream)?;
-        replicated.note_uncommitted()?;
-        return Ok(replicated.view);
+    if let Some((_, key)) = replicated::stream_names(directory).iter().find(|(name, _)| name == stream) {
+        let (view, committed_offset) = Replicated::open(directory)?.view(stream, key)?;
+        if committed_offset < view.end_offset() {
+            eprintln!(
+                "eventstream: cannot determine from this node's disk whether the events from offset {committed_offset} \
+                 onward were committed"
+            );
+        }
+        return Ok(view);
     }
     local_view(directory, stream).map(|(view, _)| view)
 }

@@ -20,6 +20,7 @@ use eventstream_storage::disk;
 use eventstream_storage::format::LetterQueue;
 use eventstream_storage::inventory::{AcceptedOffsets, faulty_files, lost_directories};
 use eventstream_storage::log::{Findings, Survey, Trust, View};
+use eventstream_storage::replicated::{RAFT_DIRECTORY, relative_path};
 
 use self::accept::accept_loss;
 use self::export::Export;
@@ -217,26 +218,32 @@ fn offsets(from: u64, until: u64) -> String {
 fn summarize(of: &Of, trust: Trust, json: bool) -> Result<Verdict, String> {
     let directory = read_only(&of.directory)?;
     let was_in_use = directory.is_in_use();
-    let replicated = replicated::stream_name(&directory).filter(|name| of.stream.as_ref().is_none_or(|of| of == name));
+    let mut replicated = replicated::stream_names(&directory);
+    replicated.retain(|(name, _)| of.stream.as_ref().is_none_or(|of| of == name));
     let mut summaries = Vec::new();
     let progress = Progress::show(false, |_, seconds| format!("{} MB read in {seconds} s", bytes_read() / 1_000_000));
-    let prefix = match (&of.stream, &replicated) {
-        (None, _) => String::new(),
-        (Some(_), Some(_)) => format!("{}/", eventstream_replication::NAME),
-        (Some(stream), None) => format!("log/{stream}/"),
+    let prefixes = match (&of.stream, replicated.first()) {
+        (None, _) => vec![String::new()],
+        (Some(_), Some((_, key))) => vec![format!("{RAFT_DIRECTORY}/"), relative_path(key) + "/"],
+        (Some(stream), None) => vec![format!("log/{stream}/")],
     };
+    let is_wanted = |file: &str| prefixes.iter().any(|prefix| file.starts_with(prefix));
     let differences = check_manifest(&directory).map_err(|error| error.to_string())?.into_iter();
-    let differences = differences.filter(|(file, _)| file.starts_with(&prefix) || file == "backup");
+    let differences = differences.filter(|(file, _)| is_wanted(file) || file == "backup");
     let mut differences: Vec<_> =
         differences.map(|(file, difference)| format!("the file {file} {difference}")).collect();
     let read_streams = || {
-        if replicated.is_none() || of.stream.is_none() {
+        if replicated.is_empty() || of.stream.is_none() {
             for (name, dir) in directories(&directory, of.stream.as_deref())? {
                 summaries.push(Summary::of(name, &dir, trust)?);
             }
         }
-        if let Some(name) = replicated {
-            summaries.push(Replicated::open(&directory, &name)?.summary(trust)?);
+        if !replicated.is_empty() {
+            let node = Replicated::open(&directory)?;
+            for (name, key) in replicated {
+                summaries.push(node.summary(name, &key, trust)?);
+            }
+            summaries.extend(node.faults(trust)?);
         }
         Ok::<_, String>(())
     };
@@ -247,9 +254,9 @@ fn summarize(of: &Of, trust: Trust, json: bool) -> Result<Verdict, String> {
         differences.extend(read_streams().err());
         summaries.push(Summary { name: "backup manifest".to_owned(), differences, ..Summary::default() });
     }
-    let faults = faulty_files(directory.path()).into_iter().filter(|(file, _)| file.starts_with(&prefix));
+    let faults = faulty_files(directory.path()).into_iter().filter(|(file, _)| is_wanted(file));
     let mut differences: Vec<_> = faults.map(|(file, fault)| format!("the file {file} {fault}")).collect();
-    if prefix.is_empty() && directory.has_identity() {
+    if of.stream.is_none() && directory.has_identity() {
         differences.extend(directory.identity().err().map(|error| error.to_string()));
     }
     if !differences.is_empty() {

@@ -1,128 +1,89 @@
-//! Reads the replicated stream from a node's data directory, for `log info`, `verify` and `export`.
+//! Reads the replicated streams of a node's data directory, for `log info`, `verify`, `export` and `search`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use eventstream_config::Cluster;
 use eventstream_replica::Directory;
-use eventstream_replica::format::IDENTITY_FILE;
+use eventstream_replica::format::{IDENTITY_FILE, MAIN_STREAM};
 use eventstream_replica::log::Archive;
-use eventstream_replication::NAME;
 use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::disk;
-use eventstream_storage::log::{
-    Damaged, Findings, Item, Missing, Quarantined, ReplicatedView, Start, Trust, View, survey_replicated,
-};
+use eventstream_storage::log::{Trust, View};
+use eventstream_storage::replicated::{CompleteStream, RAFT_DIRECTORY, survey_raft_log};
 
 use super::Summary;
 
-pub(super) struct Replicated {
-    dir: PathBuf,
+pub(super) struct Replicated<'d> {
+    directory: &'d DataDirectory,
+    raft: PathBuf,
     archive: Archive,
-    pub view: Arc<View>,
 }
 
-/// Returns the name by which the `log` commands refer to the replicated stream, or `None` if the data directory has no
-/// such stream.
+/// Returns the name by which the commands refer to each replicated stream, and its name in the raft log.
 ///
-/// The configured name (`cluster.stream`) is not stored in the data directory, so the default name is used. If a local
-/// stream already has that name, the name of the cluster's subdirectory is used instead.
-pub(super) fn stream_name(directory: &DataDirectory) -> Option<String> {
-    let name = Cluster::default().stream;
-    let name = if directory.stream(&name).is_dir() { NAME } else { &name };
-    directory.path().join(NAME).join(IDENTITY_FILE).exists().then(|| name.to_owned())
+/// The data directory does not record `cluster.stream`, so its default is used. If a local stream already has that
+/// name, the name of the raft log's directory is used instead.
+pub(super) fn stream_names(directory: &DataDirectory) -> Vec<(String, String)> {
+    let main = Cluster::default().stream;
+    let main = if directory.stream(&main).is_dir() { RAFT_DIRECTORY } else { &main };
+    let named = directory.replicated_streams().unwrap_or_default().into_iter().filter(|key| key != MAIN_STREAM);
+    let all = named.map(|key| (key.clone(), key)).chain([(main.to_owned(), MAIN_STREAM.to_owned())]);
+    all.filter(|_| directory.path().join(RAFT_DIRECTORY).join(IDENTITY_FILE).exists()).collect()
 }
 
-impl Replicated {
-    pub fn open(directory: &DataDirectory, name: &str) -> Result<Self, String> {
-        let dir = directory.path().join(NAME);
-        let is_in_use = directory.is_in_use();
-        let mut archive = survey_replicated(&dir).map_err(|error| error.to_string())?;
+impl<'d> Replicated<'d> {
+    pub fn open(directory: &'d DataDirectory) -> Result<Self, String> {
+        let (raft, is_in_use) = (directory.path().join(RAFT_DIRECTORY), directory.is_in_use());
+        let mut archive = survey_raft_log(&raft).map_err(|error| error.to_string())?;
         // To a survey, an entry that is being written looks like a lost tail.
         archive.lost_offsets.take_if(|_| is_in_use);
         // A segment that retention is deleting looks lost too. A backup, which has no identity, may copy that state.
         archive.lost_start.take_if(|_| is_in_use || !directory.has_identity());
-        let view = ReplicatedView::of_extents(disk::for_process()?, dir.clone(), name, &archive.extents());
-        Ok(Self { dir, archive, view })
+        Ok(Self { directory, raft, archive })
     }
 
-    /// Warns if the last events might not have been committed. A node only learns that an entry is committed after
-    /// writing it.
-    pub fn note_uncommitted(&self) -> Result<(), String> {
-        let known = self.committed_offset()?;
-        if known < self.view.end_offset() {
-            eprintln!(
-                "eventstream: cannot determine from this node's disk whether the events from offset {known} \
-                 onward were committed"
-            );
-        }
-        Ok(())
+    fn stream(&self, key: &str) -> Result<CompleteStream, String> {
+        CompleteStream::open(&disk::for_process()?, self.directory, &self.archive, key)
+            .map_err(|error| error.to_string())
     }
 
-    /// Returns the offset after the last record that is known to be committed.
-    pub fn committed_offset(&self) -> Result<u64, String> {
-        let (mut known, last) = (self.view.earliest().offset, self.archive.committed);
-        self.check(last, last, &mut known).map(|_| known)
+    /// Returns a stream, and the offset from which its events are not known to be committed.
+    pub fn view(&self, name: &str, key: &str) -> Result<(Arc<View>, u64), String> {
+        let stream = self.stream(key)?;
+        let committed_offset = stream.committed_offset;
+        let (view, _) = stream.into_view(disk::for_process()?, name).map_err(|error| error.to_string())?;
+        Ok((Arc::new(view), committed_offset))
     }
 
-    /// Returns whether entries at the end of the log were once durable, but are missing.
+    /// Returns whether entries at the end of the raft log were once durable, but are missing.
     pub fn has_lost_tail(&self) -> bool {
         self.archive.lost_offsets.is_some()
     }
 
-    /// Checks the entries in `first..=last` for corruption, and sets `next_offset` to the offset that follows the last
-    /// intact entry.
-    fn check(&self, first: u64, last: u64, next_offset: &mut u64) -> Result<Findings, String> {
-        let checked = Directory::new(&self.dir).and_then(|disk| {
-            self.archive.check(&disk, first..=last, |head, _| {
-                *next_offset = head.tip.next_offset;
-                true
-            })
-        });
-        let mut findings = Findings::default();
-        for found in checked.map_err(|error| format!("{}: {error}", self.dir.display()))? {
-            if found.bytes.end == 0 && self.view.has_expired(found.offsets.start) {
-                continue;
-            }
-            let (segment, position) = (found.file.to_string(), found.bytes.start);
-            if found.entries.is_empty() {
-                findings.headers.push(segment);
-                continue;
-            }
-            let length = std::fs::metadata(self.dir.join(&segment)).map_or(0, |file| file.len());
-            let bytes = if found.bytes.end == u64::MAX { length } else { found.bytes.end }.saturating_sub(position);
-            let range = Quarantined { position, bytes, from: found.offsets.start, until: found.offsets.end };
-            findings.quarantined.push(Damaged { segment, range });
-        }
-        let ends = self.archive.lost_start.iter().chain(&self.archive.lost_offsets);
-        findings.missing.extend(ends.map(|lost| Missing { from: lost.start, until: lost.end }));
-        Ok(findings)
+    pub fn summary(&self, name: String, key: &str, trust: Trust) -> Result<Summary, String> {
+        // A replicated stream is opened in the same way after a crash as after a clean shutdown.
+        Ok(Summary { closed: true, ..Summary::of(name, &self.stream(key)?.directory, trust)? })
     }
 
-    pub fn summary(&self, trust: Trust) -> Result<Summary, String> {
-        let extents = self.archive.extents();
-        let first = if matches!(trust, Trust::Nothing) { 0 } else { self.archive.committed };
-        let (first_offset, next_offset) = (self.view.earliest().offset, self.view.end_offset());
-        let time_at = |offset| {
-            let mut reader = self.view.reader(Start::At(self.view.position(offset)), None).ok()?;
-            if let Ok(Some(Item::Record(record))) = reader.read() { Some(record.time_ns) } else { None }
-        };
-        Ok(Summary {
-            name: self.view.stream.clone(),
-            epoch: self.view.last_epoch(),
-            segments: extents.len(),
-            records: next_offset - first_offset,
-            bytes: extents.iter().map(|extent| extent.end).filter(|end| *end != u64::MAX).sum(),
-            first_offset,
-            next_offset,
-            first_time_ns: time_at(first_offset).unwrap_or_default(),
-            last_time_ns: time_at(next_offset.saturating_sub(1)).unwrap_or_default(),
-            // The replicated log is opened the same way after a crash as after a clean shutdown.
-            closed: true,
-            in_use: false,
-            compressed_segments: 0,
-            findings: self.check(first, u64::MAX, &mut 0)?,
-            differences: Vec::new(),
-        })
+    /// Returns the faults of the raft log, if it has any.
+    pub fn faults(&self, trust: Trust) -> Result<Option<Summary>, String> {
+        let first = if trust == Trust::Nothing { 0 } else { self.archive.committed };
+        let checked =
+            Directory::new(&self.raft).and_then(|disk| self.archive.check(&disk, first..=u64::MAX, |_, _| true));
+        let mut found = checked.map_err(|error| format!("{}: {error}", self.raft.display()))?;
+        // A running node may have just cut its log.
+        found.retain(|corruption| !corruption.is_lost && (corruption.bytes.end > 0 || !self.directory.is_in_use()));
+        let lost = self
+            .archive
+            .lost_offsets
+            .iter()
+            .map(|lost| format!("its last {} events are missing", lost.end - lost.start));
+        let differences = Vec::from_iter(found.iter().map(|part| format!("corruption in {part}")).chain(lost));
+        Ok((!differences.is_empty()).then(|| Summary {
+            name: "raft log".to_owned(),
+            differences,
+            ..Summary::default()
+        }))
     }
 }

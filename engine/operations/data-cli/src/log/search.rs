@@ -18,7 +18,8 @@ use super::{local_streams, read_only};
 pub fn search_catalog(directory: &Path) -> Result<Catalog, String> {
     let directory = read_only(directory)?;
     let names = local_streams(&directory)?;
-    let replicated = replicated::stream_name(&directory).map(|name| replicated_stream(&directory, &name));
+    let replicated = replicated::stream_names(&directory).into_iter();
+    let replicated = replicated.map(|(name, key)| replicated_stream(&directory, &name, &key));
     let streams = names.iter().map(|name| local_stream(&directory, name)).chain(replicated);
     let mut differences = known_differences(&directory).map_err(|error| error.to_string())?.into_iter();
     let lost = differences.find(|(file, _)| file.ends_with(".segment") && !file.starts_with("dlq/"));
@@ -45,8 +46,8 @@ fn local_stream(directory: &DataDirectory, name: &str) -> Result<Stream, String>
     Ok(Stream { has_lost_tail, ..Stream::new(Arc::new(view)) })
 }
 
-fn replicated_stream(directory: &DataDirectory, name: &str) -> Result<Stream, String> {
-    let replicated = Replicated::open(directory, name)?;
-    let (committed_offset, has_lost_tail) = (replicated.committed_offset()?, replicated.has_lost_tail());
-    Ok(Stream { committed_offset, has_lost_tail, ..Stream::new(replicated.view) })
+fn replicated_stream(directory: &DataDirectory, name: &str, key: &str) -> Result<Stream, String> {
+    let node = Replicated::open(directory)?;
+    let (view, committed_offset) = node.view(name, key)?;
+    Ok(Stream { committed_offset, has_lost_tail: node.has_lost_tail(), ..Stream::new(view) })
 }

@@ -91,7 +91,7 @@ impl Router {
             self.counters.add(Counter::lost(LostReason::LogRefused), 1);
             return self.counters.add(Counter::DISPATCHER_LOST, 1);
         };
-        let to = self.replicated_destination(&event).unwrap_or_else(|| self.routes.of(table, &event));
+        let to = self.routes.of(table, &event);
         let key = order_key(&event, to, (self.frames.sender(&event), 0));
         let target = Target { to, previous_link: to.link, key };
         if backlog.push(backlog.queue_of(&event, target), &self.frames, &event, target, now) {

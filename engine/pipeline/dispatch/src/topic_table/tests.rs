@@ -22,7 +22,7 @@ fn finds_each_topic_and_no_other() {
     for (i, wanted) in entries.iter().enumerate() {
         let name = wanted.name.as_bytes();
         let found = table.find(parser().topic_hash(name), || name).unwrap();
-        assert_eq!((found.word & topic_word::NUMBER, found.class), (i as u32, wanted.class));
+        assert_eq!((found.word & topic_word::NUMBER, found.class()), (i as u32, wanted.class));
         assert_eq!(table.first_with(parser().topic_hash(name)).map(|record| record.word), Some(found.word));
     }
     assert_eq!(table.find(parser().topic_hash(b"t/x"), || b"t/x"), None);
@@ -56,13 +56,18 @@ fn equal_hashes_are_not_equal_topics() {
 
 #[test]
 fn colliding_topics_are_found_across_buckets_and_wraparound() {
-    let mut table = TopicTable::build(&[], &parser(), &mut HashMap::new(), &WindowProfiles::default());
+    let mut table = TopicTable::build(
+        (&ReplicatedTopics::default(), &[]),
+        &parser(),
+        &mut HashMap::new(),
+        &WindowProfiles::default(),
+    );
     let names = *b"abcde";
     for (number, first) in (1..).zip(names) {
         let mut name = [0; NAME_BYTES];
         name[0] = first;
         let word = topic_word::NAMED | number;
-        table.insert(Record { hash: u32::MAX, word, length: 1, class: Class::Batch, name });
+        table.insert(Record { hash: u32::MAX, word, length: 1, lane: Lane::Class(Class::Batch), name });
     }
     for (number, name) in (1..).zip(&names) {
         let found = table.find(u32::MAX, || std::slice::from_ref(name));
@@ -109,7 +114,7 @@ fn numbers_outlive_a_reload_and_old_tables_do_not() {
     assert!(cell.newer_than(version));
     let (_, new) = cell.load();
     let found = new.find(parser().topic_hash(b"b"), || b"b").unwrap();
-    assert_eq!((found.word & topic_word::NUMBER, found.class), (1, Class::Realtime));
+    assert_eq!((found.word & topic_word::NUMBER, found.class()), (1, Class::Realtime));
     assert_eq!(cell.retire(), 2, "a dispatcher still holds the old table");
     drop(old);
     assert_eq!(cell.retire(), 1);
@@ -125,4 +130,17 @@ fn the_first_matching_entry_wins_and_other_topics_are_stored_at_any_priority() {
         ["a/b", "a/c", "a/b/c", "b"].map(class),
         [Class::Batch, Class::Realtime, Class::Batch, Class::Transactional]
     );
+}
+
+#[test]
+fn replicated_topics_precede_the_entries_of_every_table() {
+    let filters = ["orders/#", "stock"].map(|filter| TopicFilter::parse(filter).unwrap()).into();
+    let replicated = ReplicatedTopics { filters, spares_realtime: false };
+    let entries = ["orders/a", "stock", "other", "+/b"].map(|name| entry(name, Class::Realtime));
+    let cell = TopicTableCell::in_cluster(replicated, &[], UnlistedTopics::default(), parser());
+    assert_eq!(cell.publish(&entries), 4);
+    let (_, table) = cell.load();
+    let lane = |topic: &str| table.find(parser().topic_hash(topic.as_bytes()), || topic.as_bytes()).unwrap().lane;
+    assert_eq!(["orders/a", "orders/b", "stock"].map(lane), [Lane::Replicated; 3]);
+    assert_eq!(["other", "x/b"].map(lane), [Lane::Class(Class::Realtime); 2]);
 }

@@ -68,7 +68,7 @@ impl Worker {
     #[inline(never)]
     pub(super) fn complete(&mut self, event: Event, token: Option<ClaimToken>, verdict: Verdict, now: Nanos) {
         match verdict {
-            Verdict::Done => {
+            Verdict::Done | Verdict::Emitted => {
                 let run = std::iter::once(&event);
                 self.output.write(run, event.count(), &mut [token], &self.frames, &mut self.outcomes);
             }
@@ -93,7 +93,7 @@ impl Worker {
         }
         let status = self.outcomes.acks.success_of(self.frames.view(event).topic_bytes());
         match self.output.as_log_mut() {
-            Some(log) => log.discard(ticket, status, &mut self.outcomes),
+            Some(log) => log.discard(event, &self.frames, (ticket, status), &mut self.outcomes),
             None => self.outcomes.record(ticket, Fate::Discarded(status)),
         }
     }

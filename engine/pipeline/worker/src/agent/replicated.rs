@@ -1,12 +1,13 @@
-//! Stops the worker for replicated topics while its node does not lead.
+//! The steps that only the worker for replicated topics takes. It stops while its node does not lead.
 
 use std::sync::atomic::Ordering;
 
-use eventstream_core::memory::Event;
+use eventstream_core::memory::{Event, Peer};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::Counter;
 
 use super::Worker;
+use crate::burst::Verdict;
 use crate::outcomes::Fate;
 use crate::output::{Leadership, OutputKind};
 use crate::retry::RetryQueue;
@@ -23,6 +24,16 @@ impl Worker {
             || matches!(self.output.kind, OutputKind::Replicated(_, Leadership { transfer_until_ns: Some(_), .. }))
     }
 
+    /// Keeps the events that other workers have emitted from the handler.
+    #[inline(never)]
+    pub(super) fn skip_emitted(&mut self, ring: usize, count: usize) {
+        for (index, event) in self.rings[ring].peek(0..count).enumerate() {
+            if self.frames.sender(event) == Peer::HANDLER {
+                self.burst.set(index, Verdict::Emitted);
+            }
+        }
+    }
+
     /// On a follower, sends all waiting events back to their nodes, for the next leader. Returns their number.
     #[inline(never)]
     pub(super) fn follow_leadership(&mut self, now: Nanos) -> usize {
@@ -36,7 +47,7 @@ impl Worker {
         if let OutputKind::Replicated(log, shared) = &mut self.output.kind {
             if self.status.is_committing.load(Ordering::Relaxed) {
                 shared.transfer_until_ns = Some(now + self.status.transfer_ns.load(Ordering::Relaxed));
-                self.status.is_committing.store(log.len() > 0, Ordering::Relaxed);
+                self.status.is_committing.store(log.held() > 0, Ordering::Relaxed);
             }
             shared.transfer_until_ns.take_if(|until_ns| is_follower || now >= *until_ns);
             shared.retrying_count.store(self.retries.as_ref().map_or(0, RetryQueue::len) as u64, Ordering::Relaxed);

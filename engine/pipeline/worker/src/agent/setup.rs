@@ -19,8 +19,8 @@ use eventstream_storage::{SpoolControl, StreamAnswers, TopicFilter};
 use super::{Burst, Caller, Outcomes, Pace, Padded, Passing, RetryQueue, RetryTimes, Waits, Windows, Worker};
 use crate::acks::Acks;
 use crate::burst::BURST;
-use crate::context::{Outbox, Streams};
-use crate::output::{LoggedTopics, Output, OutputKind, UnstoredEmits};
+use crate::context::{Outbox, Replication};
+use crate::output::{Leadership, LoggedTopics, Output, OutputKind, Streams, UnstoredEmits};
 use crate::{CountingHandler, Handler, HandlerStatus};
 
 /// Maximum size of an application's bursts on replicated topics, and so of the number of calls after a node has stopped
@@ -172,22 +172,19 @@ impl Worker {
     /// Prepares the worker for an application's handler, which may emit and publish.
     pub fn for_application(mut self, application: &Application) -> Self {
         let frame_bytes = application.limits.frame_bytes as usize;
-        let replicated = application.replicated.clone();
-        let mut streams = Streams { named: Vec::new(), replicated, is_replicated: false };
+        let streams = Streams { named: application.streams.clone(), replicated: application.replicated.clone() };
+        let mut replication = None;
         match &mut self.output.kind {
             OutputKind::Live { unstored, .. } => *unstored = application.logged.clone().map(UnstoredEmits::new),
-            OutputKind::Log(log) => {
-                log.allow_emitting(frame_bytes);
-                streams.named = application.streams.clone();
-            }
-            OutputKind::Replicated(log, _) => {
-                log.allow_emitting(frame_bytes);
-                streams.is_replicated = true;
+            OutputKind::Log(log) => log.allow_emitting(frame_bytes, streams),
+            OutputKind::Replicated(log, Leadership { is_upgraded, .. }) => {
+                replication =
+                    Some(Replication { topics: streams.replicated.clone(), is_upgraded: is_upgraded.clone() });
+                log.allow_emitting(frame_bytes, streams);
                 self.pace = Pace::new(REPLICATED_BURST);
             }
         }
-        let streams = Some(streams).filter(|streams| streams.named.len() + streams.replicated.len() > 0);
-        self.caller.outbox = Outbox::new(self.outcomes.class, application.limits, streams).into();
+        self.caller.outbox = Outbox::new(self.outcomes.class, application.limits, replication).into();
         self.caller.printer = Some(Default::default());
         Self { application: Some(Box::new(application.clone())), ..self }
     }

@@ -63,6 +63,7 @@ impl Worker {
             let start = self.caller.outbox.get_mut().begin(now);
             let context = &mut HandlerContext::of_tick(self.caller.outbox.get_mut(), is_last);
             let has_failed = self.status.call(|| self.handler.0.handle_tick(context)).is_none();
+            self.outcomes.counters.add(Counter::HANDLER_TICK_EMITS_FAILED, context.failed_count);
             self.record_tick(has_failed);
             self.emit_since(start, FROM_TICK, now, |_, _| !has_failed);
         } else if self.is_follower() {

@@ -1,133 +1,155 @@
-//! The output to a log. A handled event completes when the log writer reports its outcome.
+//! The output to a log. A handled event completes when the reader of its [feed](super::feed) reports its outcome.
 //!
-//! - **Overload**: emitted events that do not fit in the feed wait in an overflow queue, with the rest of their burst. A
-//!   bounded number of discarded inputs waits for the log. Beyond it, the worker treats the log as full.
-//! - **Invariant**: a discarded input is acknowledged, and its id counts as done, only once everything that the worker
-//!   has emitted before is stored. That includes the output of the other events in its window.
+//! - **Overload**: a bounded number of inputs waits for emitted events. Beyond it, the worker treats the log as full.
+//! - **Invariant**: an input's id and ack count only once everything that the worker has emitted before is stored. That
+//!   includes the output of the other events in its window.
+//!
+//! Within a stream, the order of the records ensures that. But a crash can keep the end of one stream and lose that of
+//! another, so an input then waits outside the log. Later inputs wait behind it.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
-use eventstream_core::acks::{AckRequest, AckStatus, FROM_TICK};
+use eventstream_core::acks::{AckStatus, FROM_INPUT};
 use eventstream_core::dedup::ClaimToken;
 use eventstream_core::memory::{Event, Frames};
-use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_core::user::UserTag;
 use eventstream_dispatch::trace::Probe;
-use eventstream_metrics::{Counter, LostReason};
+use eventstream_metrics::LostReason;
 use eventstream_storage::format::rows::event_count;
-use eventstream_storage::{FeedProgress, LogOutcome, LogProducer, OUTSTANDING_MAX, feed_bytes};
+use eventstream_storage::{OUTSTANDING_MAX, TopicFilter, feed_bytes};
 
+use super::feed::{Feed, Input, Kind};
 use crate::burst::BURST;
-use crate::context::OUTBOX_BYTES;
+use crate::context::view_of;
 use crate::frame_queue::FrameQueue;
 use crate::outcomes::{Fate, Outcomes, Ticket};
 
-/// The tag of an input in the overflow queue. An emitted event is tagged with its origin.
-const INPUT: u32 = 0;
+/// Maximum number of inputs that wait to be appended.
+const WAITING_MAX: usize = 1 << 15;
 
-/// Consecutive events that are waiting for the log writer.
-struct Unsettled {
-    ticket: Ticket,
-    /// Whether a tick has emitted these events, so that nobody resends them.
-    is_tick: bool,
+/// For the worker's own feed and for the other one, a number of events that have left it.
+type Positions = [u64; 2];
+
+/// The topics of the streams that a handler can emit to.
+#[derive(Default)]
+pub(crate) struct Streams {
+    pub named: Vec<Vec<TopicFilter>>,
+    pub replicated: Vec<TopicFilter>,
+}
+
+impl Streams {
+    /// Returns the index of a topic's local stream, or `None` if the topic is replicated.
+    fn index_of(&self, topic: &[u8]) -> Option<usize> {
+        let has_topic = |filters: &Vec<TopicFilter>| filters.iter().any(|filter| filter.matches(topic));
+        (!has_topic(&self.replicated)).then(|| self.named.iter().position(has_topic).unwrap_or(self.named.len()))
+    }
+}
+
+/// The inputs that wait for emitted events before they are appended.
+#[derive(Default)]
+struct Waiting {
+    frames: FrameQueue,
+    /// The size of `frames` from which no further input is handled.
+    bytes_max: usize,
+    inputs: VecDeque<(Positions, Input)>,
+    event_count: usize,
+    /// Number of leading inputs whose outputs may have been given up.
+    doubtful_count: usize,
 }
 
 pub(crate) struct Log {
-    producer: LogProducer,
-    progress: Arc<FeedProgress>,
-    /// Events waiting for the log writer, in the order in which they were appended.
-    unsettled: VecDeque<Unsettled>,
-    /// Total number of events in `unsettled`.
-    count: usize,
+    own: Feed,
+    /// In a cluster, the feed for emitted events that are replicated if the worker's inputs are not, and the reverse.
+    pub(super) other: Option<Box<Feed>>,
+    streams: Streams,
+    /// The positions after the last events that were emitted for inputs.
+    emitted: Positions,
+    /// The same position in the worker's own feed, for each local stream. Empty unless that feed has several.
+    emitted_by_stream: Vec<u64>,
+    waiting: Waiting,
+    /// Discarded inputs, each with the status with which its stream acknowledges an event.
+    discards: VecDeque<(Positions, Ticket, AckStatus)>,
     /// Start time of the last duty cycle.
     now: Nanos,
     /// Time at which the last event that requested an ack was appended.
     requested_ns: Nanos,
-    /// The ring that reports the ack ordinal of each appended record. Only the replication worker has one, and all of
-    /// its inputs request an ack. For an emitted event, it reports the origin.
-    ordinals: Option<spsc::Producer<u32>>,
-    overflow: Overflow,
-    /// Discarded inputs, each with the number of frames that must have left the feed before it completes, and the
-    /// status with which its stream acknowledges an event.
-    discards: VecDeque<(u64, Ticket, AckStatus)>,
-    /// Whether the log writer has given up any frame, which it does only at the end of a run.
-    has_given_up: bool,
-}
-
-/// Emitted events for which the feed had no capacity, and the rest of their burst.
-#[derive(Default)]
-struct Overflow {
-    frames: FrameQueue,
-    count: usize,
-    /// The user, the time and the ticket of each input among the frames.
-    inputs: VecDeque<(UserTag, Nanos, Ticket)>,
-}
-
-impl Overflow {
-    #[cold]
-    fn push(&mut self, tag: u32, body: &[u8]) {
-        self.frames.push(tag, [body]);
-        self.count += 1;
-    }
 }
 
 impl Log {
-    pub fn new(producer: LogProducer, ordinals: Option<spsc::Producer<u32>>) -> Self {
+    pub(super) fn new(own: Feed) -> Self {
         Self {
-            progress: producer.progress(),
-            producer,
-            unsettled: VecDeque::with_capacity(OUTSTANDING_MAX + BURST),
-            count: 0,
+            own,
+            other: None,
+            streams: Streams::default(),
+            emitted: [0; 2],
+            emitted_by_stream: Vec::new(),
+            waiting: Waiting { bytes_max: usize::MAX, ..Waiting::default() },
+            discards: VecDeque::new(),
             now: 0,
             requested_ns: 0,
-            ordinals,
-            overflow: Overflow::default(),
-            discards: VecDeque::new(),
-            has_given_up: false,
         }
     }
 
-    /// Allocates space for a full outbox and a burst of inputs, which is never larger than the feed.
-    pub fn allow_emitting(&mut self, frame_bytes: usize) {
-        let frames = FrameQueue::with_capacity(OUTBOX_BYTES + feed_bytes(frame_bytes));
-        self.overflow = Overflow { frames, count: 0, inputs: VecDeque::with_capacity(BURST) };
+    /// Allocates space for a full outbox, and for the waiting inputs. A burst of those is never larger than the feed.
+    pub fn allow_emitting(&mut self, frame_bytes: usize, streams: Streams) {
+        self.feeds_mut().for_each(Feed::allow_emitting);
+        self.waiting.bytes_max = feed_bytes(frame_bytes);
+        self.waiting.frames = FrameQueue::with_capacity(2 * self.waiting.bytes_max);
+        self.waiting.inputs.reserve_exact(WAITING_MAX + BURST);
         self.discards.reserve_exact(OUTSTANDING_MAX + BURST);
+        if !self.own.is_raft() && !streams.named.is_empty() {
+            self.emitted_by_stream = vec![0; streams.named.len() + 1];
+        }
+        self.streams = streams;
+    }
+
+    fn feeds(&self) -> impl Iterator<Item = &Feed> {
+        std::iter::once(&self.own).chain(self.other.as_deref())
+    }
+
+    fn feeds_mut(&mut self) -> impl Iterator<Item = &mut Feed> {
+        std::iter::once(&mut self.own).chain(self.other.as_deref_mut())
     }
 
     #[inline]
     pub fn has_overflow(&self) -> bool {
-        self.overflow.count > 0
+        self.feeds().any(Feed::has_overflow)
     }
 
+    /// Returns the number of events that precede the next input.
     pub fn len(&self) -> usize {
-        self.count + self.overflow.count
+        self.own.len() + self.waiting.event_count
     }
 
-    /// Returns the number of events that wait for the log, including discarded ones.
+    /// Returns the number of events that wait for an outcome, including discarded ones.
     pub fn held(&self) -> usize {
-        self.len() + self.discards.len()
+        self.feeds().map(Feed::len).sum::<usize>() + self.waiting.event_count + self.discards.len()
+    }
+
+    #[inline]
+    fn can_wait(&self) -> bool {
+        let Waiting { frames, bytes_max, inputs, .. } = &self.waiting;
+        self.discards.len() < OUTSTANDING_MAX && inputs.len() < WAITING_MAX && frames.end() < *bytes_max
     }
 
     /// Returns how many of these events the log producer has capacity for.
     pub fn fits<'a>(&mut self, events: impl Iterator<Item = &'a Event>) -> usize {
-        if self.discards.len() >= OUTSTANDING_MAX {
+        if !self.can_wait() {
             self.report_if_full();
             return 0;
         }
-        self.producer.fits(events.map(Event::length))
+        self.own.producer.fits(events.map(Event::length))
     }
 
     #[inline]
     pub fn has_room(&mut self) -> bool {
-        !self.has_overflow() && self.discards.len() < OUTSTANDING_MAX && self.producer.has_room()
+        !self.has_overflow() && self.can_wait() && self.own.producer.has_room()
     }
 
     /// Tells the dispatchers that the worker is waiting for the log, unless an event of any size fits.
     pub fn report_if_full(&mut self) {
         if !self.has_room() {
-            self.producer.fits(std::iter::once(u32::MAX));
+            self.own.producer.fits(std::iter::once(u32::MAX));
         }
     }
 
@@ -140,126 +162,122 @@ impl Log {
         frames: &Frames,
         outcomes: &Outcomes,
     ) {
-        if tokens.is_empty() && !outcomes.acks.are_wanted() && !self.has_overflow() {
-            let before = self.progress.appended();
+        if tokens.is_empty() && !outcomes.acks.are_wanted() && !self.is_queueing() {
+            let before = self.own.progress.appended();
             events.for_each(|event| {
-                self.producer.append(frames.bytes(event), frames.user(event), frames.received_ns(event), None);
+                self.own.producer.append(frames.bytes(event), frames.user(event), frames.received_ns(event), None);
             });
-            return self.push(Ticket::bare((self.progress.appended() - before) as u32), false);
+            return self.own.push(Ticket::bare((self.own.progress.appended() - before) as u32), Kind::Stored);
         }
         let mut tokens = tokens.iter_mut();
         for event in events {
-            let body = frames.bytes(event);
-            let token = tokens.next().and_then(Option::take);
-            let ticket =
-                Ticket { count: event_count(body) as u32, token, request: outcomes.acks.request(event, frames) };
-            if self.has_overflow() {
-                self.overflow.push(INPUT, body);
-                self.overflow.inputs.push_back((frames.user(event), frames.received_ns(event), ticket));
-            } else {
-                self.append(body, frames.user(event), frames.received_ns(event), ticket);
-            }
+            let (count, token) = (event_count(frames.bytes(event)) as u32, tokens.next().and_then(Option::take));
+            let ticket = Ticket { count, token, request: outcomes.acks.request(event, frames) };
+            self.append(event, frames, ticket, Kind::Stored);
         }
     }
 
-    /// Appends an emitted event. It leaves the feed's spare batch to the inputs that [`fits`](Self::fits) has counted.
-    #[inline]
-    pub fn append_emitted(&mut self, body: &[u8], origin: u32) {
-        if !self.has_room() {
-            // Only outcomes make space.
-            self.producer.await_appended();
-            return self.overflow.push(origin, body);
-        }
-        self.producer.append(body, UserTag::NONE, Nanos::MAX, None);
-        self.report_ordinal(origin);
-        self.push(Ticket::bare(1), origin == FROM_TICK);
-    }
-
-    /// Moves events from the overflow queue to the feed while they fit, and returns their number.
-    #[cold]
-    fn append_overflow(&mut self) -> usize {
-        let mut overflow = std::mem::take(&mut self.overflow);
-        let mut count = 0;
-        while let Some((tag, body)) = overflow.frames.take_if(|_| self.has_room()) {
-            match overflow.inputs.pop_front_if(|_| tag == INPUT) {
-                Some((user, received_ns, ticket)) => self.append(body, user, received_ns, ticket),
-                None => self.append_emitted(body, tag),
-            }
-            count += 1;
-        }
-        if overflow.frames.is_empty() {
-            overflow.frames.truncate(0);
-        }
-        // A discarded input may wait for these.
-        if count > 0 {
-            self.producer.await_appended();
-        }
-        self.overflow = Overflow { count: overflow.count - count, ..overflow };
-        count
-    }
-
-    #[inline]
-    fn report_ordinal(&mut self, ordinal: u32) {
-        if let Some(ordinals) = &mut self.ordinals {
-            let pushed = ordinals.push(ordinal);
-            debug_assert!(pushed.is_ok(), "the ring can hold all events in flight");
-            ordinals.publish();
-        }
+    /// Returns whether every input has to wait, in order to keep its place.
+    #[inline(always)]
+    fn is_queueing(&self) -> bool {
+        self.own.has_overflow() || !self.waiting.inputs.is_empty()
     }
 
     #[inline(always)]
-    fn append(&mut self, body: &[u8], user: UserTag, received_ns: Nanos, ticket: Ticket) {
-        if let Some(request) = &ticket.request {
-            self.report_ordinal(request.ordinal());
-            self.progress.set_awaited(self.progress.appended(), true);
-        }
-        self.producer.append(body, user, received_ns, ticket.request.as_ref().and_then(AckRequest::replayed));
+    fn append(&mut self, event: &Event, frames: &Frames, ticket: Ticket, kind: Kind) {
         if ticket.request.is_some() {
             self.requested_ns = self.now;
-            self.producer.await_appended();
         }
-        self.push(ticket, false);
+        let has_outputs = !ticket.is_bare() && !self.has_passed(self.emitted);
+        let input = Input { user: frames.user(event), received_ns: frames.received_ns(event), ticket, kind };
+        if self.is_queueing() || has_outputs && self.has_outputs_elsewhere(frames.view(event).topic_bytes()) {
+            self.wait(frames.bytes(event), input);
+        } else {
+            self.own.append(frames.bytes(event), input);
+        }
     }
 
     #[inline(always)]
-    fn push(&mut self, ticket: Ticket, is_tick: bool) {
-        self.count += ticket.count as usize;
-        if self.unsettled.is_empty() {
+    fn has_passed(&self, positions: Positions) -> bool {
+        self.feeds().zip(positions).all(|(feed, position)| feed.progress.settled() >= position)
+    }
+
+    /// Returns whether another stream than that of `topic` has yet to store an emitted event.
+    fn has_outputs_elsewhere(&self, topic: &[u8]) -> bool {
+        let settled = self.own.progress.settled();
+        let mut by_stream = self.emitted_by_stream.iter().enumerate().filter(|(_, position)| **position > settled);
+        !self.has_passed([0, self.emitted[1]])
+            || by_stream.any(|(index, _)| self.streams.index_of(topic) != Some(index))
+    }
+
+    #[inline(never)]
+    fn wait(&mut self, body: &[u8], input: Input) {
+        if self.waiting.inputs.is_empty() {
             // This rewinds the ring, so that only the part that is needed becomes resident.
-            self.unsettled.clear();
+            self.waiting.inputs.clear();
         }
-        match self.unsettled.back_mut().filter(|last| last.ticket.is_bare() && last.is_tick == is_tick) {
-            Some(last) if ticket.is_bare() => last.ticket.count += ticket.count,
-            _ => self.unsettled.push_back(Unsettled { ticket, is_tick }),
+        if input.ticket.request.is_some() {
+            self.await_outputs();
+        }
+        self.waiting.frames.push(0, [body]);
+        self.waiting.event_count += input.ticket.count as usize;
+        self.waiting.inputs.push_back((self.emitted, input));
+    }
+
+    fn await_outputs(&mut self) {
+        self.feeds_mut().filter(|feed| feed.len() > 0).for_each(|feed| feed.producer.await_appended());
+    }
+
+    /// Appends an emitted event to the feed of its topic.
+    #[inline]
+    pub fn append_emitted(&mut self, body: &[u8], origin: u32) {
+        let has_choice = self.other.is_some() || !self.emitted_by_stream.is_empty();
+        let stream = if has_choice { self.streams.index_of(view_of(body).topic_bytes()) } else { Some(0) };
+        let other = self.other.as_deref_mut().filter(|_| stream.is_none() != self.own.is_raft());
+        let (index, feed) = other.map_or((0, &mut self.own), |other| (1, other));
+        feed.append_emitted(body, origin);
+        if origin == FROM_INPUT {
+            self.emitted[index] = feed.end();
+            if let Some(position) = stream.and_then(|stream| self.emitted_by_stream.get_mut(stream)) {
+                *position = feed.end();
+            }
         }
     }
 
-    /// Completes a discarded input once the events that have been appended so far have an outcome.
-    pub fn discard(&mut self, ticket: Ticket, status: AckStatus, outcomes: &mut Outcomes) {
-        if self.len() == 0 {
+    /// Completes a discarded input once the events that have been emitted so far have an outcome.
+    pub fn discard(
+        &mut self,
+        event: &Event,
+        frames: &Frames,
+        (ticket, status): (Ticket, AckStatus),
+        outcomes: &mut Outcomes,
+    ) {
+        if self.own.is_raft() {
+            return self.append(event, frames, ticket, Kind::Discarded);
+        }
+        if self.has_passed(self.emitted) {
             return self.complete_discard(ticket, status, outcomes);
         }
         if self.discards.is_empty() {
-            // This rewinds the ring, as in `push`.
+            // This rewinds the ring, as in `wait`.
             self.discards.clear();
         }
         if ticket.request.is_some() {
-            self.producer.await_appended();
+            self.await_outputs();
         }
-        self.discards.push_back((self.progress.settled() + self.len() as u64, ticket, status));
+        self.discards.push_back((self.emitted, ticket, status));
     }
 
     /// Computes the checksums of the appended events. Call this after each burst.
     pub fn checksum_bodies(&mut self) {
-        self.producer.checksum_bodies();
+        self.own.producer.checksum_bodies();
     }
 
     pub fn publish(&mut self, now: Nanos, is_awaited: bool) {
         self.now = now;
-        if is_awaited && self.count > 0 {
-            self.producer.await_appended();
-        }
-        self.producer.publish_when_due(now);
+        // Waiting inputs need their outputs soon, before they fill their queue.
+        let is_awaited = is_awaited || self.waiting.inputs.len() >= WAITING_MAX / 2 || !self.can_wait();
+        self.feeds_mut().for_each(|feed| feed.publish(now, is_awaited));
     }
 
     /// Returns whether a client has asked for an ack in the last millisecond.
@@ -269,71 +287,57 @@ impl Log {
 
     /// Returns the time by which the worker must run again.
     pub fn due_ns(&self) -> Option<Nanos> {
-        self.producer.due_ns(self.now)
+        self.feeds().filter_map(|feed| feed.producer.due_ns(self.now)).min()
     }
 
-    /// Completes the events whose outcome the log writer has reported, and refills the feed. Returns the work done.
-    pub fn settle(&mut self, outcomes: &mut Outcomes, mut probe: Option<&mut Probe>) -> usize {
+    /// Completes the events whose outcomes have been reported, and refills the feeds. Returns the work done.
+    pub fn settle(&mut self, outcomes: &mut Outcomes, probe: Option<&mut Probe>) -> usize {
+        let mut count = self.own.settle(outcomes, probe);
+        let mut has_given_up = self.own.is_raft() && std::mem::take(&mut self.own.has_given_up);
+        if let Some(other) = &mut self.other {
+            count += other.settle(outcomes, None);
+            has_given_up |= other.has_given_up;
+        }
+        if has_given_up {
+            self.waiting.doubtful_count = self.waiting.inputs.len();
+        }
+        while self.discards.front().is_some_and(|(outputs, ..)| self.has_passed(*outputs))
+            && let Some((_, ticket, status)) = self.discards.pop_front()
+        {
+            self.complete_discard(ticket, status, outcomes);
+        }
+        count + if self.waiting.inputs.is_empty() { 0 } else { self.append_waiting(outcomes) }
+    }
+
+    /// Appends the inputs whose outputs have an outcome, and returns their number.
+    #[inline(never)]
+    fn append_waiting(&mut self, outcomes: &mut Outcomes) -> usize {
         let mut count = 0;
-        while let Some(settled) = self.producer.take_settled() {
-            self.has_given_up |= matches!(settled.kept, LogOutcome::GivenUp);
-            let mut left = settled.count;
-            while left > 0
-                && let Some(next) = self.take(left)
-            {
-                left -= next.ticket.count;
-                let fate = self.fate(settled.kept, &next);
-                outcomes.record(next.ticket, fate);
+        while self.waiting.inputs.front().is_some_and(|(outputs, _)| self.has_passed(*outputs))
+            && self.own.has_room()
+            && let Some(((_, input), (_, body))) =
+                self.waiting.inputs.pop_front().zip(self.waiting.frames.take_if(|_| true))
+        {
+            self.waiting.event_count -= input.ticket.count as usize;
+            // A sender that waits for an ack resends its event, which then emits again.
+            if count < self.waiting.doubtful_count && input.ticket.request.is_some() {
+                outcomes.record(input.ticket, Fate::Returned);
+            } else {
+                self.own.append(body, input);
             }
-            while let Some((_, ticket, status)) = self.discards.pop_front_if(|next| next.0 <= self.progress.settled()) {
-                self.complete_discard(ticket, status, outcomes);
-            }
-            count += settled.count as usize;
-            if let Some(probe) = &mut probe {
-                outcomes.counters.add(Counter::TRACES_LOST, probe.settle(settled.count, settled.kept));
-            }
+            count += 1;
         }
-        if count > 0 {
-            self.producer.release();
+        self.waiting.doubtful_count = self.waiting.doubtful_count.saturating_sub(count);
+        if self.waiting.inputs.is_empty() {
+            self.waiting.frames.truncate(0);
         }
-        count + if self.has_overflow() { self.append_overflow() } else { 0 }
-    }
-
-    /// Removes up to `count` events from the oldest entry.
-    #[inline(always)]
-    fn take(&mut self, count: u32) -> Option<Unsettled> {
-        let Unsettled { ticket, is_tick } = self.unsettled.front_mut()?;
-        self.count -= ticket.count.min(count) as usize;
-        if count < ticket.count {
-            ticket.count -= count;
-            return Some(Unsettled { ticket: Ticket::bare(count), is_tick: *is_tick });
-        }
-        if ticket.request.is_some() {
-            self.progress.set_awaited(self.progress.appended() - self.count as u64 - 1, false);
-        }
-        self.unsettled.pop_front()
-    }
-
-    #[inline(always)]
-    fn fate(&self, outcome: LogOutcome, events: &Unsettled) -> Fate {
-        let is_replicated = self.ordinals.is_some();
-        match outcome {
-            LogOutcome::Durable if is_replicated => Fate::Processed(AckStatus::REPLICATED),
-            LogOutcome::Durable => Fate::Processed(AckStatus::DURABLE),
-            LogOutcome::Written => Fate::Processed(AckStatus::WRITTEN),
-            LogOutcome::Refused => Fate::Lost(LostReason::LogRefused),
-            LogOutcome::GivenUp if is_replicated && events.is_tick => Fate::Lost(LostReason::LogRefused),
-            // The nodes that forwarded the events resend them to the next leader.
-            LogOutcome::GivenUp if is_replicated => Fate::Returned,
-            LogOutcome::GivenUp if self.progress.is_spooled() => events.ticket.left_to_next_run(),
-            LogOutcome::GivenUp => Fate::Lost(LostReason::LogDisk),
-        }
+        count
     }
 
     fn complete_discard(&self, ticket: Ticket, status: AckStatus, outcomes: &mut Outcomes) {
-        let fate = match self.has_given_up {
-            true if !self.progress.is_spooled() => Fate::Lost(LostReason::LogDisk),
-            // Outputs that go to the next run are not stored yet, which matters only for an ack.
+        let fate = match self.feeds().any(|feed| feed.has_given_up) {
+            true if self.own.has_given_up && !self.own.progress.is_spooled() => Fate::Lost(LostReason::LogDisk),
+            // Outputs that go to the next run or the dead letter queue are not stored yet, which matters only for an ack.
             true if ticket.request.is_some() => Fate::Returned,
             _ => Fate::Discarded(status),
         };

@@ -5,6 +5,7 @@
 //! - **Invariant**: an event reaches the broadcast buffers before it is logged or acknowledged.
 
 mod broadcast;
+mod feed;
 mod log;
 mod unstored;
 
@@ -23,7 +24,8 @@ use eventstream_storage::{LogProducer, TopicFilter};
 use eventstream_subscribe::LiveProducer;
 
 use self::broadcast::Broadcaster;
-pub(super) use self::log::Log;
+use self::feed::{Feed, Target};
+pub(super) use self::log::{Log, Streams};
 pub use self::unstored::LoggedTopics;
 pub(super) use self::unstored::UnstoredEmits;
 use super::context::view_of;
@@ -53,6 +55,7 @@ pub(super) enum OutputKind {
 pub(super) struct Leadership {
     /// Whether this node leads in the term in which the worker's events were admitted.
     pub is_leading: Arc<AtomicBool>,
+    pub is_upgraded: Arc<AtomicBool>,
     pub retrying_count: Arc<AtomicU64>,
     /// After the last tick, events wait until this time for the next leader.
     pub transfer_until_ns: Option<Nanos>,
@@ -66,18 +69,29 @@ impl Output {
 
     /// Returns an output to the event log, from which subscribers read.
     pub fn log(producer: LogProducer) -> Self {
-        Self { kind: OutputKind::Log(Log::new(producer, None)), broadcaster: None }
+        Self { kind: OutputKind::Log(Log::new(Feed::new(producer, Target::Disk))), broadcaster: None }
     }
 
     /// Returns an output to the cluster's replicated log. `ordinals` receives the ack ordinal of each record.
     pub fn replicated(
         producer: LogProducer,
         ordinals: spsc::Producer<u32>,
-        is_leading: Arc<AtomicBool>,
+        [is_leading, is_upgraded]: [Arc<AtomicBool>; 2],
         retrying_count: Arc<AtomicU64>,
     ) -> Self {
-        let leadership = Leadership { is_leading, retrying_count, transfer_until_ns: None };
-        Self { kind: OutputKind::Replicated(Log::new(producer, Some(ordinals)), leadership), broadcaster: None }
+        let leadership = Leadership { is_leading, is_upgraded, retrying_count, transfer_until_ns: None };
+        let log = Log::new(Feed::new(producer, Target::Raft(ordinals)));
+        Self { kind: OutputKind::Replicated(log, leadership), broadcaster: None }
+    }
+
+    /// Adds the feed for the events that a handler in a cluster emits to the other kind of topic. It leads to the
+    /// forwarding agent, or from the worker for replicated topics to the log writer.
+    pub fn with_other_feed(mut self, producer: Option<LogProducer>) -> Self {
+        let target = if self.is_replicated() { Target::Disk } else { Target::Forwarding };
+        if let Some((log, producer)) = self.as_log_mut().zip(producer) {
+            log.other = Some(Box::new(Feed::new(producer, target)));
+        }
+        self
     }
 
     /// Adds the worker's ring in each broadcast buffer, with the buffer's filter.

@@ -43,7 +43,7 @@ impl UnstoredEmits {
 
     fn is_logged(&self, topic: &[u8]) -> bool {
         match self.table.1.find(self.topics.parser.topic_hash(topic), || topic) {
-            Some(found) => is_logged(found.class),
+            Some(found) => is_logged(found.class()),
             None => self.topics.of_streams.iter().any(|filter| filter.matches(topic)),
         }
     }

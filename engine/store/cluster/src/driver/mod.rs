@@ -3,27 +3,28 @@
 //! ```text
 //! application --requests---> raft thread --jobs--> disk thread --results--> raft thread
 //!             <--responses--      |
-//!             <--applied----      +--messages--> transport thread <--> other nodes
+//!             <--runs-------      +--messages--> transport thread <--> other nodes
 //! ```
 //!
 //! - **In**: [`Request`]s, and events to forward to the current leader.
 //! - **Out**: responses, forwarded events to append while this node is the leader, and a [`Status`] that any thread can
-//!   read at any time. Committed events are read from the log files, up to the position reported through [`Applied`].
+//!   read at any time. Committed events go to the [`StreamQueue`](crate::StreamQueue) in the log's options.
 //! - **Overload**: if the queue is full, the request is returned to the caller.
 
+mod catch_up;
 mod commit_notices;
 mod disk_thread;
+mod layout;
 mod operate;
 mod outage;
 mod raft_thread;
 mod repair;
-mod scrub;
 mod status;
 mod threads;
-mod user_tags;
 mod write_times;
 
-pub use crate::maintenance::{Maintenance, RepairTicket};
+pub use crate::maintenance::{LogLimits, Maintenance};
+pub use catch_up::StreamReader;
 pub use status::{Peer, RECOVERING_ROLE, Status};
 
 use std::collections::{BTreeMap, VecDeque};
@@ -44,11 +45,11 @@ use tokio::sync::oneshot;
 
 use crate::Directory;
 use crate::Records;
-use crate::format::{FIRST_EPOCH, Receipt, Sequence, Tip};
-use crate::log::{Archive, Log, OpenError, read_identity};
+use crate::format::{FIRST_EPOCH, Receipt, Sequence};
+use crate::log::{Archive, OpenError, read_identity};
 #[cfg(doc)]
 use crate::node::Node;
-use crate::node::{Change, Claim, CommittedIds, NodeOptions, Place, Refused, Role, Stopped};
+use crate::node::{Change, Claim, CommittedIds, Events, NodeOptions, Place, Refused, Role, Stopped};
 use crate::transport::wire::operation::What;
 use crate::transport::wire::{Hello, Membership};
 use crate::transport::{
@@ -57,11 +58,11 @@ use crate::transport::{
 };
 use commit_notices::CommitNotices;
 use disk_thread::DiskThread;
+use layout::{LayoutProposal, OwnAnnouncement};
 use outage::{NodeHost, Opener};
 use raft_thread::{Clock, RaftThread};
 use repair::Repairer;
 use threads::Threads;
-use user_tags::OwnUserSupport;
 
 /// Capacity of the raft thread's queue for peer messages. It exceeds the number of messages that a leader can have in
 /// flight to a follower, so messages are dropped only if the thread is stuck.
@@ -81,24 +82,21 @@ pub struct DriverOptions {
     /// The host and port at which other nodes reach this node.
     pub address: String,
     pub tls: Option<PeerTls>,
-    /// Cluster-wide settings in addition to those in [`NodeOptions`], keyed by the name shown to operators. Nodes with
-    /// different settings reject each other's connections.
+    /// Settings in addition to those in [`NodeOptions`], keyed by the name shown to operators. Nodes reject each other
+    /// if they differ in one that starts with `cluster.`. Nodes of 0.6.0 compare all.
     pub settings: BTreeMap<String, String>,
-    /// The scope of the keys of [`Records`], which must be identical too.
+    /// The scope of the keys of [`Records`], which those nodes compare too.
     pub id_scope: String,
-    pub user_support: OwnUserSupport,
+    /// This node's assignment of topics to streams. If it is empty, the log is never upgraded.
+    pub layout: Vec<u8>,
+    pub announcement: OwnAnnouncement,
     /// The protocol version. Always [`PROTOCOL`](crate::transport::PROTOCOL), except in tests of version mismatches.
     pub protocol: u32,
-    pub applied: Applied,
+    pub read_stream: StreamReader,
     pub maintenance: Arc<Maintenance>,
-    /// Read rate of the scrub. 0 turns it off.
-    pub scrub_bytes_per_s: u64,
     /// Called when [`ForwardedEvents`] has new events available.
     pub forwarded: Notify,
 }
-
-/// Callback that reports how far the log files may be read. It runs on the raft thread and must not block.
-pub type Applied = Box<dyn FnMut(&Log, &Tip) + Send>;
 
 /// Callback that receives the response to a request. It runs on the raft thread and must not block. If the node stops,
 /// the callback is dropped without being called.
@@ -115,8 +113,7 @@ pub enum Request {
     /// before the next request is served, so its response can set `is_cancelled` for an entry that depends on it.
     Propose {
         term: u64,
-        records: Vec<u8>,
-        events: u32,
+        events: Events,
         receipt: Receipt,
         is_cancelled: Option<Arc<AtomicBool>>,
         answer: Answer<Proposed>,
@@ -125,11 +122,10 @@ pub enum Request {
     Change { change: Change, answer: Answer<Proposed> },
     /// See [`Node::propose_positions`].
     Keep { term: u64, entries: Vec<(String, Vec<u8>)>, answer: Answer<Proposed> },
-    /// See [`Node::positions`].
+    /// See [`Node::positions`]. The response waits until readers can see all events that they may refer to.
     Kept { answer: Answer<Option<Kept>> },
-    /// Requests a description of the files that contain applied entries. The response also indicates whether all of
-    /// those entries have been reported through [`Applied`].
-    Archive { answer: Answer<(Archive, bool)> },
+    /// Requests a description of the files that contain applied entries.
+    Archive { answer: Answer<Archive> },
     /// Requests the number, file name and minimum length of each segment that contains applied entries.
     Files { answer: Answer<Vec<(u64, Arc<str>, u64)>> },
     /// See [`Node::hand_over`].
@@ -253,12 +249,11 @@ fn open_and_run<R: Records + Clone>(
     let DriverOptions {
         directory, node: node_options, tick, listener, address, tls, settings, id_scope, protocol, ..
     } = options;
-    let (mut applied, notify, maintenance) = (options.applied, options.forwarded, options.maintenance);
+    let (notify, maintenance, streams) = (options.forwarded, options.maintenance, node_options.log.streams.clone());
     let disk = Directory::new(&directory)?;
     // Declared before the threads so that the lock outlives them: they can write until they are dropped.
     let _lock = lock(&directory)?;
     let seed = node_options.seed;
-    let entry_bytes_max = node_options.entry_bytes_max.max(node_options.message_bytes as usize);
     let hand_over_time = tick * 2 * node_options.election_ticks as u32;
     let mut settings = with_settings_of_node(settings, &node_options);
     let identity = read_identity(&disk).map_err(StartError::Open)?;
@@ -286,7 +281,7 @@ fn open_and_run<R: Records + Clone>(
         address,
         settings,
         supports_receipts: true,
-        supports_users: true,
+        layout: options.layout.into(),
         id_scope,
     };
     let (to_inbox, inbox) = bounded(INBOX_MESSAGES);
@@ -297,17 +292,16 @@ fn open_and_run<R: Records + Clone>(
     let operate = Box::new(move |what, answer: oneshot::Sender<Operated>| {
         let outage = shared.lock().outage.as_ref().map(|(cause, _)| out_of_service(cause));
         match (what, outage) {
-            (Some(What::Read(range)), _) => drop(to_reader.try_send((range, answer))),
+            (Some(read @ (What::Read(_) | What::ReadStream(_))), _) => drop(to_reader.try_send((read, answer))),
             (_, Some(outage)) => drop(answer.send(Err(outage))),
             (what, None) => drop(to_raft.try_send(Request::Operate { what, answer })),
         }
     });
     let known = members.clone();
     let secret = Secret::open(&directory, tls.is_some())?;
-    let transport =
-        TransportOptions { listener, tls, secret, hello, members, founded, entry_bytes_max, seed, notify, operate };
+    let transport = TransportOptions { listener, tls, secret, hello, members, founded, seed, notify, operate };
     let Started { transport, mut peers, forwarder, operator, forwarded } = Transport::start(transport, to_inbox)?;
-    peers.set_user_support((options.user_support)(), node.as_ref().is_ok_and(|node| node.state().stores_users()));
+    peers.announce((options.announcement)(), node.as_ref().is_ok_and(|node| node.state().is_upgraded()));
     peers.follow(&known, None);
     let status = Arc::new(ArcSwap::from_pointee(match &node {
         Ok(node) => Status { failure: None, is_catching_up: false, ..Status::of(node, &peers, &transport) },
@@ -316,30 +310,26 @@ fn open_and_run<R: Records + Clone>(
     let disk = DiskThread::start(&directory)?;
     let handle = Handle { requests: to_node.clone(), status: status.clone(), forwarder, operator: operator.clone() };
     let repairer = Repairer { directory, node: identity.node, maintenance, operator, requests: to_node, stop };
-    let _repair_threads = repairer.start(reads, options.scrub_bytes_per_s)?;
-    // The raft thread reports the tip again in its first cycle, in case the log is opened later.
-    node.iter().for_each(|node| applied(node.log(), &node.state().tip));
+    let _repair_threads = repairer.start(reads, options.read_stream, streams.map(|queue| (handle.clone(), queue)))?;
     on_start((handle, forwarded));
-    let mut host = NodeHost { opener, repairer, peers, transport, inbox, requests, status };
+    let mut host = NodeHost { opener, repairer, peers, transport, inbox, requests, status, is_confirmed: false };
     let Some(node) = node.map_or_else(|cause| host.reopen(cause), Some) else { return Ok(()) };
     run(RaftThread {
         node,
         disk,
         host,
-        applied,
-        reported: (Tip::default(), 0),
+        awaiting_streams: Vec::new(),
         clock: Clock::new(tick),
         hand_over_time,
         open: VecDeque::new(),
         notices: CommitNotices::default(),
-        user_support: options.user_support,
-        user_tags_term: None,
+        announcement: options.announcement,
+        layout: LayoutProposal::default(),
     });
     Ok(())
 }
 
-/// Adds the settings that must match on all nodes, so that they deduplicate identically and accept each other's
-/// entries.
+/// Adds the settings that nodes of 0.6.0 compare, so that they deduplicate identically and accept each other's entries.
 fn with_settings_of_node(mut settings: BTreeMap<String, String>, options: &NodeOptions) -> BTreeMap<String, String> {
     let window = Duration::from_nanos(options.log.window_ns);
     settings.extend([

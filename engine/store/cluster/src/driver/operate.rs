@@ -16,7 +16,7 @@ impl<R: Records> RaftThread<R> {
         let state = self.state();
         let change = match what {
             // The transport routes reads and application requests to other threads.
-            None | Some(What::Read(_) | What::ProgramRequest(_) | What::ProgramNote(_)) => {
+            None | Some(What::Read(_) | What::ReadStream(_) | What::ProgramRequest(_) | What::ProgramNote(_)) => {
                 return done(answer, Ok(state));
             }
             Some(What::TransferLead(node)) => {
@@ -63,6 +63,7 @@ impl<R: Records> RaftThread<R> {
             next_offset: applied.next_offset,
             write_p99_us: self.disk.times.p99_us(),
             first: node.log().first(),
+            is_filling_streams: !node.has_all_events(),
             ..NodeState::default()
         }
     }

@@ -15,11 +15,10 @@ use raft::eraftpb::MessageType;
 use super::Request;
 use super::repair::Repairer;
 use super::status::{Peer, Status};
-use crate::Directory;
-use crate::Records;
 use crate::log::{Archive, Log, OpenError, Retention};
 use crate::node::{CommittedIds, Node, NodeOptions, Role, Stopped};
 use crate::transport::{Incoming, Peers, Transport};
+use crate::{Directory, Records, StreamQueue};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(4);
@@ -55,6 +54,12 @@ impl<R: Records + Clone> Opener<R> {
     }
 }
 
+impl<R> Opener<R> {
+    pub fn streams(&self) -> Option<&StreamQueue> {
+        self.options.log.streams.as_deref()
+    }
+}
+
 /// The parts of the raft thread that outlive a node, and so remain usable while the log is closed.
 pub(crate) struct NodeHost<R> {
     pub opener: Opener<R>,
@@ -64,6 +69,21 @@ pub(crate) struct NodeHost<R> {
     pub inbox: Receiver<Incoming>,
     pub requests: Receiver<Request>,
     pub status: Arc<ArcSwap<Status>>,
+    /// Whether no process of 0.6.0 can resume on this directory any more.
+    pub is_confirmed: bool,
+}
+
+impl<R> NodeHost<R> {
+    fn free_bytes(&self) -> Option<u64> {
+        rustix::fs::statvfs(&self.repairer.directory).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)).ok()
+    }
+
+    /// Returns the limits that apply to the log now.
+    pub fn retention(&self, is_upgraded: bool) -> Option<Retention> {
+        let limits = self.repairer.maintenance.lock().limits?;
+        let needs_space = || self.is_confirmed && self.free_bytes().is_some_and(|free| free < limits.free_bytes_min);
+        Some(if is_upgraded || needs_space() { limits.normal } else { limits.during_upgrade })
+    }
 }
 
 impl<R: Records + Clone> NodeHost<R> {
@@ -106,7 +126,7 @@ impl<R: Records + Clone> NodeHost<R> {
                     let mut shared = self.repairer.maintenance.lock();
                     shared.outage = None;
                     let unrepaired: Vec<u64> = shared.unrepaired.keys().copied().collect();
-                    unrepaired.into_iter().for_each(|segment| _ = shared.suspects.entry(segment).or_default());
+                    shared.suspects.extend(unrepaired);
                     return Some(node);
                 }
                 Err(error) => cause = error.into(),
@@ -139,32 +159,33 @@ impl<R: Records + Clone> NodeHost<R> {
             }
             advice = advice.or(results.into_iter().find_map(Result::err));
         }
+        // The other nodes may have cut the corrupt entry from their logs, and then this one soon can too.
+        let _ = self.trim(Duration::ZERO);
         (false, advice.map_or_else(|| REPLACE.to_owned(), |why| why.to_string()))
     }
 
     /// Returns whether the file system has space for a new segment. Returns `true` if the free space is unknown.
     fn has_room(&self) -> bool {
-        let needed = self.opener.options.log.segment_bytes + SPARE_BYTES;
-        let free =
-            rustix::fs::statvfs(&self.repairer.directory).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
-        free.ok().is_none_or(|free| free >= needed)
+        self.free_bytes().is_none_or(|free| free >= self.opener.options.log.segment_bytes + SPARE_BYTES)
     }
 
-    /// Applies the retention policy if the disk is full. Returns a message that describes the next step.
+    /// Deletes the segments whose events are in the streams and older than the window. `idle` is added to the log's time.
+    fn trim(&self, idle: Duration) -> Result<(), OpenError> {
+        let (options, idle_ns) = (self.opener.options.log.clone(), u64::try_from(idle.as_nanos()).unwrap_or(u64::MAX));
+        let bytes = if self.opener.streams().is_some() { 0 } else { options.retention_bytes };
+        Log::trim(&mut Directory::new(&self.repairer.directory)?, options, Retention { bytes, age_ns: None }, idle_ns)
+    }
+
+    /// Trims the log if the disk is full. Returns a message that describes the next step.
     fn free_space(&self, idle: Duration) -> String {
         if self.has_room() {
             return "the node will keep retrying".to_owned();
         }
-        let (directory, options) = (&self.repairer.directory, &self.opener.options.log);
-        let configured = Retention { bytes: options.retention_bytes, age_ns: None };
-        let retention = self.repairer.maintenance.lock().retention.unwrap_or(configured);
-        let idle_ns = u64::try_from(idle.as_nanos()).unwrap_or(u64::MAX);
-        let trim = || Log::trim(&mut Directory::new(directory)?, options.clone(), retention, idle_ns);
-        let failed = trim().err().map_or_else(String::new, |error| format!(" (retention failed: {error})"));
+        let failed = self.trim(idle).err().map_or_else(String::new, |error| format!(" (retention failed: {error})"));
         format!(
-            "the node will rejoin once {} bytes are free: free up disk space, or lower cluster.retention_bytes \
+            "the node will rejoin once {} bytes are free: free up disk space, or lower the streams' retention_bytes \
              and reload the configuration{failed}",
-            options.segment_bytes + SPARE_BYTES
+            self.opener.options.log.segment_bytes + SPARE_BYTES
         )
     }
 

@@ -15,12 +15,12 @@ use crossbeam_channel::{Select, TryRecvError};
 
 use super::commit_notices::CommitNotices;
 use super::disk_thread::DiskThread;
+use super::layout::{LayoutProposal, OwnAnnouncement};
 use super::outage::NodeHost;
 use super::status::{CATCHING_UP, Status};
-use super::user_tags::OwnUserSupport;
-use super::{Answer, Applied, Proposed, Request};
+use super::{Answer, Kept, Proposed, Request};
 use crate::Records;
-use crate::format::{Tip, USER_TAGS_KEY};
+use crate::format::{LAYOUT_KEY, StreamEnds};
 use crate::node::{Node, Place, Refused, Stopped};
 
 /// Maximum number of items taken from one queue before moving to the next.
@@ -30,18 +30,16 @@ pub(crate) struct RaftThread<R> {
     pub node: Node<R>,
     pub disk: DiskThread,
     pub host: NodeHost<R>,
-    pub applied: Applied,
-    /// The tip last reported to `applied`, and the value of [`Log::changes`](crate::Log::changes) at that time.
-    pub reported: (Tip, u64),
+    /// Positions that are sent once readers can see the streams up to these ends.
+    pub awaiting_streams: Vec<(StreamEnds, Kept, Answer<Option<Kept>>)>,
     pub clock: Clock,
     /// How long a leader that is shutting down tries to transfer leadership.
     pub hand_over_time: Duration,
     /// Proposed entries that are not yet committed, in log order.
     pub open: VecDeque<(Place, Answer<Proposed>)>,
     pub notices: CommitNotices,
-    pub user_support: OwnUserSupport,
-    /// The term in which this node has proposed to store user tags.
-    pub user_tags_term: Option<u64>,
+    pub announcement: OwnAnnouncement,
+    pub(super) layout: LayoutProposal,
 }
 
 /// Tracks the time since startup and when the next tick is due.
@@ -78,6 +76,7 @@ impl<R: Records + Clone> RaftThread<R> {
     pub fn run(&mut self) -> io::Result<()> {
         while let Err(cause) = self.participate() {
             self.open.drain(..).for_each(|(_, answer)| answer(Proposed::TermLost));
+            self.awaiting_streams.clear();
             // Dropping the old thread waits for its current job.
             self.disk = DiskThread::start(&self.host.repairer.directory)?;
             let Some(node) = self.host.reopen(cause) else { break };
@@ -105,15 +104,15 @@ impl<R: Records> RaftThread<R> {
                 let Ok(incoming) = self.host.inbox.try_recv() else { break };
                 if let Some(message) = self.host.peers.accept_message(incoming) {
                     self.node.step(message)?;
-                    self.collect();
+                    self.collect()?;
                 }
             }
             for _ in 0..BURST {
                 let Ok(request) = self.host.requests.try_recv() else { break };
                 self.serve(request)?;
-                self.collect();
+                self.collect()?;
             }
-            self.report_applied();
+            self.send_positions();
             // A node that is stopping may have no later chance to send its notices.
             let notices = self.notices.take_due(ends_at.is_none().then(Instant::now));
             notices.for_each(|notice| self.host.peers.send(notice));
@@ -136,17 +135,20 @@ impl<R: Records> RaftThread<R> {
         let _ = select.ready_deadline(self.notices.next_due().map_or(self.clock.next, |due| due.min(self.clock.next)));
     }
 
-    fn report_applied(&mut self) {
-        let now = (self.node.state().tip, self.node.log().changes());
-        // A reopened log initially has a lower commit index. The position reported to readers must never decrease.
-        if now != self.reported && now.0.index >= self.reported.0.index {
-            (self.applied)(self.node.log(), &now.0);
-            self.reported = now;
+    fn send_positions(&mut self) {
+        let (streams, term) = (self.host.opener.streams(), self.node.positions().map(|(term, _)| term));
+        let is_due = |(ends, kept, _): &mut (StreamEnds, Kept, _)| {
+            Some(kept.0) != term || streams.is_none_or(|streams| streams.has_reached(ends, |stream| stream.written))
+        };
+        for (_, kept, answer) in self.awaiting_streams.extract_if(.., is_due) {
+            answer(Some(kept).filter(|kept| Some(kept.0) == term));
         }
     }
 
     fn tick(&mut self) -> Result<(), Stopped> {
-        if let Some(retention) = self.host.repairer.maintenance.lock().retention {
+        let announcement = self.announce();
+        self.host.is_confirmed = announcement.is_upgraded;
+        if let Some(retention) = self.host.retention(self.node.state().is_upgraded()) {
             self.node.log_mut().set_retention(retention);
         }
         let corrupt_files = std::mem::take(&mut self.host.repairer.maintenance.lock().corrupt_files);
@@ -157,15 +159,15 @@ impl<R: Records> RaftThread<R> {
         let missing_segments = std::mem::take(&mut self.host.repairer.maintenance.lock().missing_segments);
         missing_segments.into_iter().for_each(|number| self.node.log_mut().recreate_segment(number));
         self.node.tick(self.clock.now_ns())?;
-        self.collect();
-        self.agree_on_user_tags()?;
-        self.collect();
+        self.collect()?;
+        self.agree_on_layout(announcement)?;
+        self.collect()?;
         for node in self.host.peers.take_unreachable() {
             self.node.note_unreachable(node)?;
-            self.collect();
+            self.collect()?;
         }
         self.host.peers.follow(&self.node.state().members, self.node.leader());
-        self.publish();
+        self.publish(announcement.is_followed);
         Ok(())
     }
 
@@ -178,7 +180,7 @@ impl<R: Records> RaftThread<R> {
                 return Err(Stopped::Disk(io::Error::other("the log writer thread has panicked")));
             }
         }
-        self.collect();
+        self.collect()?;
         Ok(())
     }
 
@@ -193,8 +195,8 @@ impl<R: Records> RaftThread<R> {
             Request::Propose { is_cancelled: Some(flag), answer, .. } if flag.load(Ordering::Relaxed) => {
                 answer(Proposed::Refused(Refused::Busy));
             }
-            Request::Propose { term, records, events, receipt, answer, .. } => {
-                let proposed = self.node.propose_forwarded(self.clock.now_ns(), term, records, events, &receipt);
+            Request::Propose { term, events, receipt, answer, .. } => {
+                let proposed = self.node.propose_forwarded(self.clock.now_ns(), term, events, &receipt);
                 return self.answer_later(proposed, answer);
             }
             Request::Change { change, answer } => {
@@ -205,17 +207,17 @@ impl<R: Records> RaftThread<R> {
                 let proposed = self.node.propose_positions(term, &entries);
                 return self.answer_later(proposed, answer);
             }
-            Request::Kept { answer } => {
-                // Update readers first, so that the positions refer to readable events.
-                self.report_applied();
-                let mut kept = self.node.positions().map(|(term, positions)| (term, positions.clone()));
-                kept.iter_mut().for_each(|(_, positions)| _ = positions.remove(USER_TAGS_KEY));
-                answer(kept);
-            }
+            Request::Kept { answer } => match self.node.positions() {
+                Some((term, positions)) => {
+                    let mut positions = positions.clone();
+                    positions.remove(LAYOUT_KEY);
+                    self.awaiting_streams.push((self.node.state().stream_ends(), (term, positions), answer));
+                }
+                None => answer(None),
+            },
             Request::Archive { answer } => {
-                self.report_applied();
                 let state = self.node.state();
-                answer((self.node.log().archive(state.tip.index, state.members.clone()), state.tip == self.reported.0));
+                answer(self.node.log().archive(state.tip.index, state.members.clone()));
             }
             Request::Files { answer } => {
                 let extents = self.node.log().extents(&self.node.state().tip);
@@ -241,13 +243,15 @@ impl<R: Records> RaftThread<R> {
     }
 
     /// Acts on the output that the node has produced since the last call.
-    fn collect(&mut self) {
+    fn collect(&mut self) -> Result<(), Stopped> {
         let output = self.node.take_output();
         let messages = output.messages.into_iter().filter_map(|message| self.notices.filter(message, Instant::now()));
         messages.for_each(|message| self.host.peers.send(message));
         if let Some(job) = output.job {
             self.disk.perform(job);
         }
+        // A client that has its ack must find the event in a search, which waits for the committed events.
+        let fed = self.node.feed_streams();
         for settled in output.settled {
             while let Some((place, answer)) = self.open.pop_front_if(|(place, _)| place.index <= settled.index) {
                 answer(if place == settled { Proposed::Replicated(place) } else { Proposed::TermLost });
@@ -258,18 +262,20 @@ impl<R: Records> RaftThread<R> {
                 answer(Proposed::TermLost);
             }
         }
+        fed
     }
 
     /// Publishes the node's status to other threads.
-    fn publish(&self) {
+    fn publish(&self, is_followed: bool) {
         match (self.host.status.load().is_catching_up, self.node.log().is_catching_up()) {
             (false, true) => tracing::error!("{CATCHING_UP}"),
             (true, false) => tracing::info!("this node has caught up and can vote again"),
             _ => {}
         }
-        let before = self.host.status.swap(Arc::new(Status::of(&self.node, &self.host.peers, &self.host.transport)));
-        if self.node.state().stores_users() && !before.stores_users {
-            tracing::info!("all cluster nodes now keep the event ids of different users apart");
+        let status = Status::of(&self.node, &self.host.peers, &self.host.transport);
+        let status = Status { is_followed, awaits_layout: self.awaits_first_layout(), ..status };
+        if self.host.status.swap(Arc::new(status)).layout.as_ref() != self.node.state().positions.get(LAYOUT_KEY) {
+            tracing::info!("all cluster nodes have the same replicated streams, which apply from now on");
         }
     }
 }

@@ -17,17 +17,18 @@ use protobuf::Message as _;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::Request;
 use super::threads::Threads;
-use crate::Directory;
-use crate::decoding;
-use crate::format::{Entry, Kind};
-use crate::log::{Archive, Corruption, MetadataFile, Repairs, Unavailable};
-use crate::maintenance::{Maintenance, RepairTicket};
+use super::{Handle, Request, StreamReader};
+use crate::format::Entry;
+use crate::log::{Archive, MetadataFile, Repairs, Unavailable};
+use crate::maintenance::Maintenance;
 use crate::storage::{from_raft, to_raft};
 use crate::transport::wire::operation::What;
 use crate::transport::wire::{NodeState, RangeRead, ReadRange};
 use crate::transport::{Operated, Operator};
+use crate::{Directory, StreamQueue, decoding};
+
+pub(super) const LOG_TARGET: &str = module_path!();
 
 /// Maximum number of bytes checked per request, so that even a slow disk responds before the caller times out.
 const CHECKED_BYTES: usize = 16 << 20;
@@ -39,10 +40,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between checks for deleted and truncated segments.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const LOST_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between checks of the files that only a startup reads.
+const METADATA_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
-pub(crate) type ReadRequest = (ReadRange, oneshot::Sender<Operated>);
+pub(crate) type ReadRequest = (What, oneshot::Sender<Operated>);
 
-/// State used by the read, repair and scrub threads.
+/// State used by the read, repair and fetch threads.
 #[derive(Clone)]
 pub(crate) struct Repairer {
     pub directory: PathBuf,
@@ -55,30 +58,28 @@ pub(crate) struct Repairer {
 }
 
 impl Repairer {
-    /// Starts the read, repair and scrub threads.
+    /// Starts the read, repair and fetch threads.
     pub(super) fn start(
         &self,
         reads: Receiver<ReadRequest>,
-        scrub_bytes_per_s: u64,
+        read_stream: StreamReader,
+        streams: Option<(Handle, Arc<StreamQueue>)>,
     ) -> io::Result<Threads<Sender<()>>> {
         let (stop, stopping) = bounded(0);
-        let [reading, repairing, scrubbing] = [(); 3].map(|()| Self { stop: stopping.clone(), ..self.clone() });
+        let [reading, repairing, fetching] = [(); 3].map(|()| Self { stop: stopping.clone(), ..self.clone() });
         let threads = Threads::new(stop)
-            .spawn("cluster-read", move || reading.serve_reads(&reads))?
+            .spawn("cluster-read", move || reading.serve_reads(&reads, &read_stream))?
             .spawn("cluster-repair", move || repairing.serve_suspects())?;
-        if scrub_bytes_per_s == 0 {
-            return Ok(threads);
-        }
-        threads.spawn("cluster-scrub", move || scrubbing.scrub(scrub_bytes_per_s))
+        let Some((handle, queue)) = streams else { return Ok(threads) };
+        threads.spawn("cluster-fetch", move || fetching.catch_up(&handle, &queue))
     }
 
     pub fn is_stopping(&self) -> bool {
         self.stop.try_recv() == Err(TryRecvError::Disconnected)
     }
 
-    /// Fetches a description of the open log's files from the raft thread. The flag indicates whether all applied
-    /// entries are already visible to readers.
-    pub(super) fn open_archive(&self) -> Option<(Archive, bool)> {
+    /// Fetches a description of the open log's files from the raft thread.
+    fn open_archive(&self) -> Option<Archive> {
         let (answer, answered) = bounded(1);
         let answer = Box::new(move |archive| drop(answer.send(archive)));
         self.requests.try_send(Request::Archive { answer }).ok()?;
@@ -87,17 +88,25 @@ impl Repairer {
 
     fn archive(&self) -> io::Result<Arc<Archive>> {
         let surveyed = self.maintenance.lock().outage.as_ref().and_then(|(_, archive)| archive.clone());
-        let archive = surveyed.or_else(|| self.open_archive().map(|(archive, _)| Arc::new(archive)));
+        let archive = surveyed.or_else(|| self.open_archive().map(Arc::new));
         archive.ok_or_else(|| io::Error::other("the node is busy or stopping"))
     }
 
-    fn serve_reads(&self, reads: &Receiver<ReadRequest>) {
+    fn serve_reads(&self, reads: &Receiver<ReadRequest>, read_stream: &StreamReader) {
         loop {
-            let (range, answer) = select! {
+            let (what, answer) = select! {
                 recv(reads) -> request => match request { Ok(request) => request, Err(_) => return },
                 recv(self.stop) -> _ => return,
             };
-            let state = self.read(&range).map(|read| NodeState { read: Some(read), ..NodeState::default() });
+            let mut state = NodeState::default();
+            let outcome = match what {
+                What::Read(range) => self.read(&range).map(|read| state.read = Some(read)),
+                What::ReadStream(part) => {
+                    read_stream(&part).map(|it| state.stream_read = Some(it)).map_err(io::Error::other)
+                }
+                _ => Ok(()),
+            };
+            let state = outcome.map(|()| state);
             // The caller may have timed out.
             let _ = answer.send(state.map_err(|error| Status::unavailable(format!("cannot read the log: {error}"))));
         }
@@ -113,7 +122,7 @@ impl Repairer {
             let fields =
                 [head.tip.index, head.tip.term, head.tip.next_offset, head.kind as u64, head.payload_checksum.into()];
             read.checksum = crc32c::crc32c_append(read.checksum, fields.map(u64::to_be_bytes).as_flattened());
-            if head.is_lost && head.kind == Kind::Events {
+            if head.is_lost && head.kind.has_events() {
                 read.lost_checksum = read.lost_checksum.map(|checksum| crc32c::crc32c_append(checksum, payload));
             }
             if range.wants_entries && head.tip.index == first + read.entries.len() as u64 {
@@ -133,7 +142,6 @@ impl Repairer {
             }
         }
         for corruption in found {
-            self.maintenance.note_if_lost(&corruption);
             if corruption.is_lost {
                 read.lost.push(corruption.to_string());
             } else {
@@ -163,35 +171,30 @@ impl Repairer {
     }
 
     fn serve_suspects(&self) {
-        // For each segment: the time of the next attempt, whether a new request may bring it forward, and the waiting
-        // tickets.
-        let mut pending: BTreeMap<u64, (Instant, bool, Vec<RepairTicket>)> = BTreeMap::new();
-        let mut checked_at = Instant::now();
+        // The time of the next attempt for each segment.
+        let mut pending: BTreeMap<u64, Instant> = BTreeMap::new();
+        let (mut files_due, mut metadata_due) = (Instant::now() + FILE_CHECK_INTERVAL, Instant::now());
         while self.stop.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            if checked_at.elapsed() >= FILE_CHECK_INTERVAL {
-                checked_at = Instant::now();
-                for segment in self.short_segments() {
-                    pending.entry(segment).or_insert((checked_at, true, Vec::new()));
-                }
+            let now = Instant::now();
+            let mut suspects = std::mem::take(&mut self.maintenance.lock().suspects);
+            if now >= files_due {
+                files_due = now + FILE_CHECK_INTERVAL;
+                suspects.extend(self.short_segments());
             }
-            let suspects = std::mem::take(&mut self.maintenance.lock().suspects);
-            for (segment, ticket) in suspects {
-                let (due, may_hasten, tickets) = pending.entry(segment).or_insert((Instant::now(), true, Vec::new()));
-                *due = if *may_hasten { Instant::now() } else { *due };
-                tickets.retain(|ticket| Arc::strong_count(ticket) > 1);
-                tickets.push(ticket);
+            if now >= metadata_due {
+                metadata_due = now + METADATA_CHECK_INTERVAL;
+                let found = Directory::new(&self.directory).and_then(|disk| MetadataFile::find_corrupt(&disk));
+                self.maintenance.lock().corrupt_files.extend(found.unwrap_or_default());
             }
-            pending.retain(|segment, (due, may_hasten, tickets)| {
-                if Instant::now() < *due || self.is_stopping() {
+            suspects.into_iter().for_each(|segment| _ = pending.entry(segment).or_insert(now));
+            pending.retain(|segment, due| {
+                if now < *due || self.is_stopping() {
                     return true;
                 }
-                let Some((archive, true)) = self.open_archive() else { return true };
+                let Some(archive) = self.open_archive() else { return true };
                 let results = self.repair(&archive, *segment);
-                let is_lost = |result: &Result<(), Unavailable>| *result == Err(Unavailable::Everywhere);
-                let may_skip = archive.has_segment(*segment) && results.iter().all(is_lost);
-                tickets.drain(..).for_each(|ticket| _ = ticket.set(may_skip));
-                *may_hasten = results.iter().all(|result| result.is_ok() || is_lost(result));
-                *due = Instant::now() + if *may_hasten { LOST_RETRY_INTERVAL } else { RETRY_INTERVAL };
+                let is_final = results.iter().all(|result| matches!(result, Ok(()) | Err(Unavailable::Everywhere)));
+                *due = Instant::now() + if is_final { LOST_RETRY_INTERVAL } else { RETRY_INTERVAL };
                 results.iter().any(Result::is_err)
             });
         }
@@ -201,27 +204,20 @@ impl Repairer {
     pub fn repair(&self, archive: &Archive, segment: u64) -> Vec<Result<(), Unavailable>> {
         let repair = || -> io::Result<Repairs> {
             let mut disk = Directory::new(&self.directory)?;
-            let repairs = archive.repair_or_mark_lost(&mut disk, segment, &mut |range| self.fetch(archive, range))?;
-            // A copy from another node may already be marked as lost.
-            for (Corruption { entries, .. }, _) in repairs.iter().filter(|(_, result)| result.is_ok()) {
-                let found = archive.check(&disk, entries.start..=entries.end - 1, |_, _| true)?;
-                found.iter().for_each(|corruption| self.maintenance.note_if_lost(corruption));
-            }
-            Ok(repairs)
+            archive.repair_or_mark_lost(&mut disk, segment, &mut |range| self.fetch(archive, range))
         };
-        let (mut results, mut lost, mut unrepaired) = (Vec::new(), Vec::new(), None);
+        let (mut results, mut unrepaired) = (Vec::new(), None);
         match repair() {
             Ok(repairs) => {
                 for (corruption, result) in repairs {
                     match &result {
                         Ok(()) if corruption.is_lost => tracing::error!(
-                            "no node has an intact copy of {corruption}; subscribers receive a gap notice for the \
-                             corrupt events"
+                            "no node's raft log has an intact copy of {corruption}; events that are in no stream \
+                             either are lost"
                         ),
                         Ok(()) => tracing::warn!("repaired corruption in the replicated log: {corruption}"),
                         Err(why) => _ = unrepaired.get_or_insert_with(|| format!("{corruption}: {why}")),
                     }
-                    lost.extend((result == Err(Unavailable::Everywhere)).then_some(corruption.offsets));
                     results.push(result);
                 }
             }
@@ -233,10 +229,8 @@ impl Repairer {
         let mut shared = self.maintenance.lock();
         shared.missing_segments.extend(results.contains(&Err(Unavailable::FileMissing)).then_some(segment));
         let known = shared.unrepaired.remove(&segment);
-        shared.lost.remove(&segment);
         if let Some(text) = unrepaired {
             shared.unrepaired.insert(segment, text.clone());
-            shared.lost.insert(segment, lost);
             drop(shared);
             if known.as_ref() != Some(&text) {
                 tracing::error!("the replicated log is corrupt: {text}");

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use crate::Records;
-use crate::format::{Identity, Members, Tip};
+use crate::format::{Identity, LAYOUT_KEY, Members, Tip};
 use crate::node::{Node, Role};
 use crate::transport::{PeerStatus, Peers, Transport};
 
@@ -32,8 +32,10 @@ pub struct Status {
     pub first: u64,
     /// Index of the last entry in the log.
     pub last: u64,
-    /// The offset after the last event in the log, which may not be committed.
+    /// Number of events up to the last entry, which may not be committed.
     pub next_offset: u64,
+    /// The offset after the last applied event of each stream.
+    pub stream_ends: crate::format::StreamEnds,
     /// Index of the last entry known to be committed.
     pub committed: u64,
     /// The log's tip after the last applied entry. Nodes with equal tips have identical logs.
@@ -47,8 +49,14 @@ pub struct Status {
     pub failure: Option<String>,
     /// Whether the failure is that the node has lost the end of its log.
     pub is_catching_up: bool,
-    /// Whether all members can read user tags, so that the leader may store them.
-    pub stores_users: bool,
+    /// Whether all members can read runs and user tags, so that the leader must write those.
+    pub is_upgraded: bool,
+    /// The assignment of topics to streams on which all members have last agreed.
+    pub layout: Option<Vec<u8>>,
+    /// Whether the leader of a new cluster takes no events yet, because it is about to log its first layout.
+    pub awaits_layout: bool,
+    /// Whether any node has subscribers that wait for new events.
+    pub is_followed: bool,
 }
 
 /// This node's view of a peer.
@@ -76,6 +84,7 @@ impl Status {
             first: node.log().first(),
             last,
             next_offset: node.log().tip().next_offset,
+            stream_ends: node.state().stream_ends(),
             committed: node.committed(),
             applied: node.state().tip,
             members: node.state().members.clone(),
@@ -83,7 +92,10 @@ impl Status {
             refusals: transport.refusals(),
             failure: node.log().is_catching_up().then(|| CATCHING_UP.to_owned()),
             is_catching_up: node.log().is_catching_up(),
-            stores_users: node.state().stores_users(),
+            is_upgraded: node.state().is_upgraded(),
+            layout: node.state().positions.get(LAYOUT_KEY).cloned(),
+            awaits_layout: false,
+            is_followed: false,
         }
     }
 
@@ -99,6 +111,7 @@ impl Status {
             first: 0,
             last: 0,
             next_offset: 0,
+            stream_ends: Default::default(),
             committed: 0,
             applied: Tip::default(),
             members,
@@ -106,7 +119,10 @@ impl Status {
             refusals: Vec::new(),
             failure: Some(failure),
             is_catching_up: false,
-            stores_users: false,
+            is_upgraded: false,
+            layout: None,
+            awaits_layout: false,
+            is_followed: false,
         }
     }
 }

@@ -1,9 +1,18 @@
 //! Applies committed entries in log order.
 
 use super::{Node, Records};
-use crate::decoding;
-use crate::format::{Entry, Kind, Stamp, lost_checksum};
+use crate::format::{Entry, Kind, Stamp, for_each_listed_id, lost_checksum};
 use crate::safeguard::{Safeguard, is_enabled};
+use crate::{LoggedId, decoding};
+
+/// Calls `each` for the ids in an entry's payload.
+pub(super) fn for_each_id(records: &impl Records, kind: Kind, payload: &[u8], each: &mut dyn FnMut(LoggedId<'_>)) {
+    match kind {
+        Kind::Events => records.for_each_id(payload, each),
+        Kind::Runs => for_each_listed_id(payload, each),
+        Kind::Empty | Kind::Members | Kind::Position => {}
+    }
+}
 
 impl<R: Records> Node<R> {
     pub(super) fn apply(&mut self, committed: Vec<Entry>) {
@@ -19,8 +28,8 @@ impl<R: Records> Node<R> {
         self.state.tip = tip;
         let Self { raft, records, ids, lead, .. } = self;
         let saved_ids = raft.mut_store().0.note_entry(entry.index, entry.data.len());
-        if kind == Kind::Events && lost_checksum(entry).is_none() {
-            records.for_each_id(&entry.data, &mut |logged| {
+        if lost_checksum(entry).is_none() {
+            for_each_id(records, kind, &entry.data, &mut |logged| {
                 saved_ids.push(logged, tip.time_ns);
                 let key = records.key(logged);
                 // The leader has followed the number when it received the event.
@@ -28,7 +37,7 @@ impl<R: Records> Node<R> {
                     ids.follow(records, key, logged, tip.time_ns);
                 }
                 if lead.may_commit_id(&key, &tip)
-                    && let Some(with_payload) = ids.insert(&key, logged.payload, tip.time_ns)
+                    && let Some(with_payload) = ids.insert(&key, logged.digest, tip.time_ns)
                 {
                     lead.may_commit_id(&with_payload, &tip);
                 }

@@ -113,12 +113,12 @@ impl IdWindow {
 
     /// Inserts an id that was committed at `time_ns`. Times must not decrease between calls. Returns the other key under
     /// which its event may have been claimed.
-    pub fn insert(&mut self, key: &IdKey, payload: Option<&[u8]>, time_ns: u64) -> Option<IdKey> {
+    pub fn insert(&mut self, key: &IdKey, digest: Option<[u8; 4]>, time_ns: u64) -> Option<IdKey> {
         let part_ns = (self.window_ns() / MARKS_PER_WINDOW).max(1);
         self.marks.pop_back_if(|mark_ns| *mark_ns / part_ns == time_ns / part_ns);
         self.marks.push_back(time_ns);
         self.expire(time_ns);
-        self.shared.table.insert(key, payload, time_ns)
+        self.shared.table.insert(key, digest.as_ref().map(|digest| &digest[..]), time_ns)
     }
 
     /// Follows a committed id's number, unless an earlier run has. Call this before inserting it.
@@ -126,7 +126,7 @@ impl IdWindow {
         &self,
         records: &impl Records,
         key: IdKey,
-        LoggedId { topic, payload, .. }: LoggedId<'_>,
+        LoggedId { topic, digest, .. }: LoggedId<'_>,
         time_ns: u64,
     ) {
         let CommittedIds { table, followed_ns, .. } = &*self.shared;
@@ -134,6 +134,7 @@ impl IdWindow {
             && time_ns >= followed_ns.load(Ordering::Relaxed)
             && records.has_producers(topic)
         {
+            let payload = digest.as_ref().map(|digest| &digest[..]);
             table.follow(
                 &Arrival { key, topic, payload, may_be_reboot: true, sender: [0; 16], is_replicated: false },
                 time_ns,

@@ -8,8 +8,16 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, Messa
 
 use super::committed::{Age, Lookup};
 use super::{Node, Records, Stopped};
-use crate::format::{Kind, POSITIONS_BYTES_MAX, Receipt, Receipts, Sequence, Stamp, State, Tip};
+use crate::format::{Kind, NewRuns, POSITIONS_BYTES_MAX, Receipt, Receipts, Sequence, Stamp, State, StreamEnds, Tip};
 use crate::safeguard::{Safeguard, is_enabled};
+
+/// The events of a new entry.
+#[derive(Debug)]
+pub enum Events {
+    /// Plain records and their number. The log accepts these only until it is [upgraded](State::is_upgraded).
+    Plain(Vec<u8>, u32),
+    Runs(Box<NewRuns>),
+}
 
 /// The position of a proposed entry in the log. Another leader may later reuse the same index and offsets, so the term
 /// is included to identify the entry.
@@ -17,7 +25,7 @@ use crate::safeguard::{Safeguard, is_enabled};
 pub struct Place {
     pub index: u64,
     pub term: u64,
-    /// Offset of the entry's first event.
+    /// Number of events in the log before the entry.
     pub first_offset: u64,
     pub events: u32,
 }
@@ -99,6 +107,8 @@ pub(super) struct Lead {
     claims: HashSet<IdKey, RandomState>,
     /// The receipts up to the last proposed entry, or `None` if none has been proposed in this term.
     receipts: Option<Receipts>,
+    /// The same for the ends of the streams.
+    ends: Option<StreamEnds>,
     open: VecDeque<PendingProposal>,
     uncommitted_bytes: usize,
     /// Index of the entry that follows the last membership change and records on disk that the change is committed.
@@ -166,7 +176,7 @@ impl<R: Records> Node<R> {
         }
         self.lead.term = term;
         self.lead.confirmation = 0;
-        self.lead.receipts = None;
+        (self.lead.receipts, self.lead.ends) = (None, None);
         self.lead.admits = !is_enabled(Safeguard::AdmissionFollowsFirstEntry);
         (self.lead.began_ns, self.lead.began_clock_ns) = (self.log().tip().time_ns, None);
     }
@@ -197,8 +207,8 @@ impl<R: Records> Node<R> {
 
     /// Proposes events as a single entry. `term` is the term of their claims. `now_ns` must come from the same clock as
     /// the ticks.
-    pub fn propose(&mut self, now_ns: u64, term: u64, records: Vec<u8>, events: u32) -> Result<Place, Refused> {
-        self.propose_forwarded(now_ns, term, records, events, &Receipt::default())
+    pub fn propose(&mut self, now_ns: u64, term: u64, events: Events) -> Result<Place, Refused> {
+        self.propose_forwarded(now_ns, term, events, &Receipt::default())
     }
 
     /// Like [`propose`](Self::propose), but refuses the entry if the log already has one of the events in `receipt`.
@@ -207,8 +217,7 @@ impl<R: Records> Node<R> {
         &mut self,
         now_ns: u64,
         term: u64,
-        mut records: Vec<u8>,
-        events: u32,
+        events: Events,
         receipt: &Receipt,
     ) -> Result<Place, Refused> {
         self.check_term(term)?;
@@ -216,27 +225,46 @@ impl<R: Records> Node<R> {
         if proposed.unwrap_or(&self.state.receipts).conflict_with(receipt) {
             return Err(Refused::Busy);
         }
-        // The limit is a shared setting that earlier releases compare, so it leaves out the largest event's user tag.
-        let tag_bytes = if self.state.stores_users() { size_of::<u64>() } else { 0 };
-        if records.len() > self.options.entry_bytes_max + tag_bytes {
-            return Err(Refused::TooLarge);
-        }
         if is_enabled(Safeguard::EntriesAreDated) {
             self.set_time(now_ns);
         }
-        let bytes = self.lead.uncommitted_bytes + records.len();
+        let mut ends = self.lead.ends.clone().unwrap_or_else(|| self.state.stream_ends());
+        let (kind, count, payload) = self.encode(events, &mut ends)?;
+        let bytes = payload.len();
         // Always allow one entry in flight, regardless of its size.
-        if self.lead.uncommitted_bytes > 0 && bytes > self.options.uncommitted_bytes {
+        if self.lead.uncommitted_bytes > 0 && self.lead.uncommitted_bytes + bytes > self.options.uncommitted_bytes {
             return Err(Refused::Busy);
         }
-        let time_ns = self.lead.log_time_ns(self.now_ns);
-        self.records.place(&mut records, self.log().tip().next_offset, time_ns);
-        if receipt.is_empty() {
-            return self.propose_entry(Kind::Events, events, records);
+        let context = self.stamp(kind, count);
+        let proposed = match receipt.is_empty() {
+            true => self.raft.propose(context, payload),
+            false => self
+                .propose_receipt(receipt, Entry { context: context.into(), data: payload.into(), ..Entry::default() }),
+        };
+        if proposed.is_ok() && kind == Kind::Runs {
+            self.lead.ends = Some(ends);
         }
-        let (bytes, context) = (records.len(), self.stamp(Kind::Events, events).into());
-        let proposed = self.propose_receipt(receipt, Entry { context, data: records.into(), ..Entry::default() });
-        self.note_proposed(proposed, events, bytes)
+        self.note_proposed(proposed, count, bytes)
+    }
+
+    /// Gives events their offsets. Returns the kind of their entry, their number and the payload.
+    fn encode(&self, events: Events, ends: &mut StreamEnds) -> Result<(Kind, u32, Vec<u8>), Refused> {
+        match events {
+            // The proposer has not seen the upgrade yet, and gets the events again.
+            Events::Plain(..) if self.state.is_upgraded() => Err(Refused::Busy),
+            Events::Plain(records, _) if records.len() > self.options.entry_bytes_max => Err(Refused::TooLarge),
+            Events::Plain(mut records, count) => {
+                self.records.place(&mut records, self.log().tip().next_offset, self.lead.log_time_ns(self.now_ns));
+                Ok((Kind::Events, count, records))
+            }
+            // The state has the ends of the plain records only once they are all applied.
+            Events::Runs(_)
+                if self.lead.ends.is_none() && self.log().tip().next_offset > self.state.tip.next_offset =>
+            {
+                Err(Refused::Busy)
+            }
+            Events::Runs(runs) => Ok((Kind::Runs, runs.event_count(), runs.encode(ends))),
+        }
     }
 
     /// Proposes a receipt and its events together, so that they are adjacent and share a message and a sync.

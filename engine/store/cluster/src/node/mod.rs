@@ -11,6 +11,7 @@
 
 mod apply;
 mod committed;
+mod feed;
 mod gaps;
 mod lead;
 mod ready;
@@ -22,7 +23,7 @@ mod view;
 pub use committed::{Age, CommittedIds};
 pub use gaps::AgreedGaps;
 pub(crate) use lead::conf_change;
-pub use lead::{Change, Claim, Place, Refused};
+pub use lead::{Change, Claim, Events, Place, Refused};
 pub use view::Role;
 
 use std::collections::VecDeque;
@@ -53,7 +54,7 @@ pub struct NodeOptions {
     pub uncommitted_bytes: usize,
     /// Maximum bytes of entries per message, and per batch of applied entries. A single entry may exceed this.
     pub message_bytes: u64,
-    /// Maximum entry size, in bytes. It must be the same on all nodes, because each must accept any leader's entries.
+    /// Maximum size of an entry with plain records. Nodes of 0.6.0 accept no larger one.
     pub entry_bytes_max: usize,
     /// Maximum number of unacknowledged append messages per follower.
     pub messages_in_flight: usize,
@@ -123,6 +124,7 @@ pub struct Node<R> {
     /// The log time of the last review of gaps.
     reviewed_ns: u64,
     lead: Lead,
+    fed: Option<feed::Fed>,
     unpersisted: VecDeque<Unpersisted>,
     /// The job that makes the latest vote durable, or `None` once it is durable.
     vote_job: Option<u64>,
@@ -158,6 +160,7 @@ impl<R: Records> Node<R> {
             ids,
             reviewed_ns: 0,
             lead: Lead::default(),
+            fed: None,
             unpersisted: VecDeque::new(),
             vote_job: None,
             job: None,
@@ -171,8 +174,7 @@ impl<R: Records> Node<R> {
         self.log().identity()
     }
 
-    /// Returns the members, positions and tip after the last applied entry. Readers can see all events before the tip's
-    /// next offset.
+    /// Returns the members, positions and tip after the last applied entry.
     pub fn state(&self) -> &State {
         &self.state
     }

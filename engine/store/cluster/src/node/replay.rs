@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::apply::for_each_id;
 use super::{CommittedIds, IdWindow, Records};
 use crate::LoggedId;
 use crate::format::{Kind, State};
@@ -23,7 +24,7 @@ pub(super) fn replay(
     let mut add = |logged: LoggedId<'_>, time_ns| {
         let key = records.key(logged);
         ids.follow(records, key, logged, time_ns);
-        ids.insert(&key, logged.payload, time_ns);
+        ids.insert(&key, logged.digest, time_ns);
     };
     while state.tip.index < commit {
         let first = state.tip.index + 1;
@@ -50,8 +51,8 @@ pub(super) fn replay(
             state.apply(head.kind, &payload);
             state.tip = head.tip;
             let saved_ids = log.note_entry(head.tip.index, payload.len());
-            if head.events > 0 && !head.is_lost {
-                records.for_each_id(&payload, &mut |logged| {
+            if !head.is_lost {
+                for_each_id(records, head.kind, &payload, &mut |logged| {
                     saved_ids.push(logged, head.tip.time_ns);
                     add(logged, head.tip.time_ns);
                 });

@@ -77,7 +77,7 @@ fn the_last_events_of_a_quiet_stream_expire_on_time() {
     for second in 0..400 {
         node.tick(second * SECOND_NS).unwrap();
         if second == 200 {
-            node.propose(second * SECOND_NS, node.term(), vec![0; 36], 1).unwrap();
+            node.propose(second * SECOND_NS, node.term(), super::Events::Plain(vec![0; 36], 1)).unwrap();
         }
         while let Some(job) = node.take_output().job {
             node.job_done(job.number, job.perform(&mut disk.directory())).unwrap();
@@ -91,7 +91,13 @@ fn the_last_events_of_a_quiet_stream_expire_on_time() {
 #[test]
 fn startup_after_a_crash_has_all_ids_and_reads_only_the_last_entries() {
     const ENTRY_BYTES: usize = 64 << 10;
-    let log = LogOptions { segment_bytes: 8 << 20, retention_bytes: u64::MAX, window_ns: 1 << 40, tail_bytes: 0 };
+    let log = LogOptions {
+        segment_bytes: 8 << 20,
+        retention_bytes: u64::MAX,
+        window_ns: 1 << 40,
+        tail_bytes: 0,
+        streams: None,
+    };
     let options = NodeOptions { log, entry_bytes_max: 1 << 20, uncommitted_bytes: 1 << 20, ..options() };
     let disk = made(1, members(&[1], &[]));
     let work = |node: &mut TestNode| {
@@ -116,12 +122,12 @@ fn startup_after_a_crash_has_all_ids_and_reads_only_the_last_entries() {
     for id in &ids {
         let events = [records::encode(&[*id], 0), records::encode(&[records::id(records::NO_ID, 0)], ENTRY_BYTES)];
         assert!(matches!(node.claim(&IdKey::global(*id), Age::default()), Claim::New { .. }));
-        node.propose(0, node.term(), events.concat(), 2).unwrap();
+        node.propose(0, node.term(), super::Events::Plain(events.concat(), 2)).unwrap();
         work(&mut node);
     }
     // A checkpoint must not hide that the end of the log is lost.
     let (truncated, last) =
-        (SimulatedDisk::copy_of(&disk.directory()), node.log().last_extent(&node.state().tip).unwrap());
+        (SimulatedDisk::copy_of(&disk.directory()), node.log().extents(&node.state().tip).pop().unwrap());
     truncated.directory().truncate(last.file, last.end / 2).unwrap();
     assert!(open(&truncated).log().is_catching_up());
 

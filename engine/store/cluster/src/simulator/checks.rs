@@ -28,6 +28,10 @@ impl World<'_> {
                 })
                 .map_err(|error| error.to_string())?;
             entries.iter().try_for_each(|entry| self.truth.add(entry))?;
+            // The old members commit the entries that the leader has appended before it applies a change.
+            if self.truth.last_change > known {
+                self.truth.last_change = node.log().tip().index;
+            }
         }
         self.truth.check(id, node.state())
     }

@@ -115,7 +115,7 @@ impl World<'_> {
             return;
         }
         let now_ns = Machine::time_of(machine.clock, self.time);
-        match node.propose(now_ns, term, records::encode(&ids, filler), ids.len() as u32) {
+        match node.propose(now_ns, term, records::events(node.state(), &ids, filler)) {
             Ok(place) => {
                 machine.proposed.insert((place.index, place.term), ids);
                 self.truth.note_window(&place, self.profile.window * super::world::TICK, self.time);

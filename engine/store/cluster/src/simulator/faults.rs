@@ -114,6 +114,7 @@ impl Profile {
             retention_bytes: self.retention_bytes,
             window_ns: self.window * TICK,
             tail_bytes: random.usize(..4000),
+            streams: None,
         };
         NodeOptions {
             log,

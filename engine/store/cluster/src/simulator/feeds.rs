@@ -165,13 +165,8 @@ impl World<'_> {
             let receipt = numbered.iter().filter(|(event, _)| admitted.contains(event)).map(|(_, one)| *one).collect();
             let ids: Vec<_> = admitted.iter().map(|event| batch.events[*event]).collect();
             let now_ns = Machine::time_of(machine.clock, self.time);
-            match node.propose_forwarded(
-                now_ns,
-                open.progress.term(),
-                records::encode(&ids, 0),
-                ids.len() as u32,
-                &receipt,
-            ) {
+            match node.propose_forwarded(now_ns, open.progress.term(), records::events(node.state(), &ids, 0), &receipt)
+            {
                 Ok(place) => {
                     open.proposed = (place.index, place.term);
                     admitted.iter().for_each(|event| open.progress.set(*event, Stage::AtWorker));

@@ -70,6 +70,7 @@ impl World<'_> {
             machine.stays_away
                 || machine.may_stay_behind
                 || machine.node.as_ref().is_some_and(|node| node.state().tip == tip && node.log().tip() == tip)
+                    && machine.streams.equal(&self.truth.streams)
         };
         self.clients.iter().all(|client| client.is_answered())
             && self.are_feeds_acknowledged()

@@ -27,7 +27,8 @@ fn make(new_disk: DiskFactory<'_>) {
 }
 
 fn open(new_disk: DiskFactory<'_>) -> Result<(Log, u64), OpenError> {
-    let options = LogOptions { segment_bytes: 1000, retention_bytes: u64::MAX, window_ns: 0, tail_bytes: 0 };
+    let options =
+        LogOptions { segment_bytes: 1000, retention_bytes: u64::MAX, window_ns: 0, tail_bytes: 0, streams: None };
     Log::open(&mut new_disk(), options, 5)
 }
 
@@ -236,7 +237,8 @@ fn retention_works_on_a_full_disk_and_keeps_the_window() {
     with_indexes(new_disk);
     let count = segments(&disk.directory()).len();
     let left_after = |retention, idle_ns| {
-        let options = LogOptions { segment_bytes: 1000, retention_bytes: u64::MAX, window_ns: 100, tail_bytes: 0 };
+        let options =
+            LogOptions { segment_bytes: 1000, retention_bytes: u64::MAX, window_ns: 100, tail_bytes: 0, streams: None };
         Log::trim(&mut new_disk(), options, retention, idle_ns).unwrap();
         segments(&disk.directory()).len()
     };

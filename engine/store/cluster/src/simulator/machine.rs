@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use super::disk::SimulatedDisk;
 use super::records::TestRecords;
+use super::streams::Streams;
 use crate::EventId;
 use crate::format::Tip;
 use crate::log::Job;
@@ -15,6 +16,9 @@ pub struct Machine {
     pub id: u64,
     pub disk: SimulatedDisk,
     pub node: Option<Node<TestRecords>>,
+    pub streams: Streams,
+    /// The offset of a corrupt event in the main stream.
+    pub corrupt_offset: Option<u64>,
     /// Start count, used to discard events scheduled before the latest restart.
     pub start: u64,
     /// The clock's offset, and its drift in parts per thousand.
@@ -53,6 +57,8 @@ impl Machine {
             id,
             disk: SimulatedDisk::default(),
             node: None,
+            streams: Streams::default(),
+            corrupt_offset: None,
             start: 0,
             clock,
             paused_until: 0,

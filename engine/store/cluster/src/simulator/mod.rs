@@ -29,9 +29,11 @@ mod healing;
 mod log_tests;
 mod machine;
 mod names;
+mod network;
 mod operator;
 pub mod records;
 mod repair;
+mod streams;
 #[cfg(test)]
 mod tests;
 mod truth;
@@ -66,6 +68,9 @@ pub struct Summary {
     pub members_changed: u64,
     pub disks_lost: u64,
     pub repairs: u64,
+    /// Responses that have filled a stream after a snapshot, and corrupt events that they have replaced.
+    pub fetches: u64,
+    pub stream_repairs: u64,
     pub leases: u64,
     /// Confirmed moves, replays and deletions of names.
     pub name_changes: u64,
@@ -84,6 +89,8 @@ impl std::ops::AddAssign for Summary {
             members_changed,
             disks_lost,
             repairs,
+            fetches,
+            stream_repairs,
             leases,
             name_changes,
         } = other;
@@ -96,6 +103,8 @@ impl std::ops::AddAssign for Summary {
         self.snapshots += snapshots;
         self.members_changed += members_changed;
         self.disks_lost += disks_lost;
+        self.fetches += fetches;
+        self.stream_repairs += stream_repairs;
         self.repairs += repairs;
         self.leases += leases;
         self.name_changes += name_changes;

@@ -34,7 +34,8 @@ impl World<'_> {
         let members = self.machines[at].node.as_ref()?.state().members.clone();
         let is_lost = |id: &u64| self.machines[*id as usize - 1].is_lost;
         if let Some((learner, _)) = members.iter().find(|(id, member)| !member.votes && !is_lost(id)) {
-            return Some(Change::Promote { node: *learner });
+            let node = self.machines[*learner as usize - 1].node.as_ref()?;
+            return (node.state().tip.index > 0 && node.has_all_events()).then_some(Change::Promote { node: *learner });
         }
         let leaving = self.leaving.filter(|id| members.contains_key(id));
         let unwanted: Vec<u64> = members.keys().copied().filter(|id| is_lost(id) || leaving == Some(*id)).collect();

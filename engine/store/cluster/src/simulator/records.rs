@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use eventstream_core::dedup::DedupConfig;
 
-use crate::EventId;
-use crate::{CommittedIds, NodeOptions};
-use crate::{LoggedId, Records};
+use crate::format::{MAIN_STREAM, NewRuns, State};
+use crate::{CommittedIds, EventId, Events, LoggedId, NodeOptions, Records};
 
 /// Size of the record header: padding length, offset, time and id. The padding follows the header.
 const HEAD_BYTES: usize = 4 + 8 + 8 + 16;
@@ -38,6 +37,20 @@ pub fn encode(ids: &[EventId], filler: usize) -> Vec<u8> {
         bytes.resize(bytes.len() + filler, 7);
     }
     bytes
+}
+
+/// Returns the events for the entry after `state`. Once the log is upgraded, every third one has a stream of its own.
+pub fn events(state: &State, ids: &[EventId], filler: usize) -> Events {
+    if !state.is_upgraded() {
+        return Events::Plain(encode(ids, filler), ids.len() as u32);
+    }
+    let (mut runs, (third, others)): (_, (Vec<_>, Vec<_>)) =
+        (NewRuns::default(), ids.iter().partition(|id| id[15] % 3 == 0));
+    for (stream, ids) in [("third", third), (MAIN_STREAM, others)].into_iter().filter(|(_, ids)| !ids.is_empty()) {
+        runs.streams.push((stream.to_owned(), ids.len() as u32, encode(&ids, filler)));
+    }
+    TestRecords.for_each_id(&encode(ids, 0), &mut |logged| runs.push_id(logged));
+    Events::Runs(Box::new(runs))
 }
 
 /// Returns the offset, time and id of each record.

@@ -107,8 +107,11 @@ fn long_outages_expire_events_without_duplicates() {
 
 #[test]
 fn nodes_recover_from_corruption_and_lost_entries() {
-    let repairs = |seed| run(seed, &LOSING, false).unwrap_or_else(|error| panic!("seed {seed}: {error}")).repairs;
-    assert!((0..60).map(repairs).sum::<u64>() > 0);
+    let mut total = super::Summary::default();
+    for seed in 0..60 {
+        total += run(seed, &LOSING, false).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    }
+    assert!(total.repairs > 0 && total.stream_repairs > 0 && total.fetches > 0, "{total:?}");
 }
 
 /// Failures must be reproducible, even though raft draws random numbers that the seed does not control.
@@ -180,5 +183,6 @@ needed! {
     removal_is_durable_before_the_node_shuts_down: ChangesAreConfirmed, STUCK, SHRINKING;
     startup_commit_index_is_within_the_log: StartWithinLog, "panic: hs.commit 0 is out of range", GENERAL;
     a_leader_whose_disk_hangs_hands_over: HangingLeaderHandsOver, STUCK, GENERAL;
+    the_log_is_cut_only_behind_the_synced_streams: CutsFollowStreams, "gives up events", GENERAL;
     sent_snapshots_are_reported_to_raft: SnapshotsAreReported, STUCK, JOINING;
 }

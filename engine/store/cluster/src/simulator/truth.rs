@@ -7,7 +7,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::records;
 use crate::EventId;
-use crate::format::{Entry, Kind, Stamp, State, Tip};
+use crate::format::{Entry, Kind, Run, Stamp, State, Tip};
 use crate::node::Place;
 
 /// A description of a violated invariant.
@@ -18,6 +18,8 @@ pub(crate) struct Truth {
     /// The tip after each applied entry, starting with the initial state.
     applied: Vec<Tip>,
     pub state: State,
+    /// The committed events of each stream.
+    pub streams: BTreeMap<String, Vec<EventId>>,
     /// For each id, the simulation time at which its latest committed event was proposed.
     committed: BTreeMap<EventId, u64>,
     /// For each proposed entry, the deduplication window that the leader guaranteed and the time of the proposal.
@@ -27,7 +29,7 @@ pub(crate) struct Truth {
     arrivals: BTreeMap<(u64, u64), u64>,
     votes: BTreeMap<(u64, u64), u64>,
     leaders: BTreeMap<u64, u64>,
-    /// Index of the last membership change.
+    /// Index of the last entry that was logged before the last membership change was applied.
     pub last_change: u64,
 }
 
@@ -80,10 +82,15 @@ impl Truth {
         let stamp = Stamp::of(entry);
         let before = self.state.tip;
         let tip = before.after(entry.index, entry.term, &stamp, crc32c::crc32c(&entry.data));
-        if stamp.kind == Kind::Events {
+        for run in Run::all_of(stamp.kind, entry.term, before.next_offset..tip.next_offset, &entry.data) {
+            let stream = self.streams.entry(run.stream.clone()).or_default();
+            if run.offsets.start != stream.len() as u64 {
+                return Err(format!("entry {} does not continue the stream `{}`", entry.index, run.stream));
+            }
             let (window, time) = self.windows.get(&(entry.index, entry.term)).copied().unwrap_or_default();
-            for (number, (offset, time_ns, id)) in (0..).zip(records::decode(&entry.data)) {
-                if (offset, time_ns) != (before.next_offset + number, tip.time_ns) {
+            for (number, (offset, time_ns, id)) in (0..).zip(records::decode(&run.bytes)) {
+                stream.push(id);
+                if stamp.kind == Kind::Events && (offset, time_ns) != (before.next_offset + number, tip.time_ns) {
                     return Err(format!(
                         "entry {} has offset {offset} and time {time_ns} after {before:?}",
                         entry.index

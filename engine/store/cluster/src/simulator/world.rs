@@ -1,10 +1,10 @@
-//! The simulation's clock, network and event queue.
+//! The simulation's clock, event queue and machines.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use fastrand::Rng;
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::Message;
 
 use super::clients::{Client, Handled};
 use super::feeds::Feeds;
@@ -36,7 +36,7 @@ impl Cut {
     }
 }
 
-enum Event {
+pub(super) enum Event {
     Tick {
         machine: usize,
         start: u64,
@@ -103,8 +103,10 @@ pub(crate) struct World<'p> {
     /// Failed links, keyed by sender and receiver.
     pub cut: BTreeMap<(u64, u64), Cut>,
     /// Failed links that have dropped a message, and whose sender has not been notified yet.
-    unreachable: BTreeSet<(u64, u64)>,
+    pub unreachable: BTreeSet<(u64, u64)>,
     pub is_healed: bool,
+    /// The time from which a leader upgrades the log.
+    pub upgrades_at: u64,
     /// The target number of members. `leaving` is a member that should be removed.
     pub target: usize,
     pub leaving: Option<u64>,
@@ -126,6 +128,7 @@ impl<'p> World<'p> {
         let mut this = Self {
             profile,
             faults: profile.some_faults(&mut random),
+            upgrades_at: random.u64(..profile.ticks * TICK),
             random,
             time: 0,
             machines: Vec::new(),
@@ -189,7 +192,7 @@ impl<'p> World<'p> {
         self.violation.get_or_insert(what);
     }
 
-    fn after(&mut self, delay: u64, event: Event) {
+    pub(super) fn after(&mut self, delay: u64, event: Event) {
         self.scheduled += 1;
         self.events.push(Reverse(Scheduled(self.time + delay, self.scheduled, event)));
     }
@@ -270,6 +273,8 @@ impl<'p> World<'p> {
             Event::Fault => {
                 if !self.is_healed {
                     self.inject_random_fault();
+                    let at = self.random.usize(..self.machines.len());
+                    self.corrupt_stream(at);
                     let delay = 1 + self.random.u64(..2 * self.profile.fault_interval * TICK);
                     self.after(delay, Event::Fault);
                 }
@@ -294,70 +299,9 @@ impl<'p> World<'p> {
             let now_ns = Machine::time_of(machine.clock, time);
             let result = machine.node.as_mut()?.tick(now_ns);
             self.check_stopped(at, result);
+            self.step_streams(at).unwrap_or_else(|violation| self.violated(violation));
         }
         self.after(delay, Event::Tick { machine: at, start });
-        Some(at)
-    }
-
-    fn deliver(&mut self, message: Box<Message>) -> Option<usize> {
-        let at = message.to as usize - 1;
-        if self.machines[at].paused_until > self.time {
-            let delay = self.machines[at].paused_until - self.time;
-            self.after(delay, Event::Deliver(message));
-            return None;
-        }
-        if message.get_msg_type() == MessageType::MsgSnapshot {
-            self.summary.snapshots += 1;
-        }
-        let result = self.machines[at].node.as_mut()?.step(*message);
-        self.check_stopped(at, result);
-        Some(at)
-    }
-
-    fn send(&mut self, message: Message) {
-        if let Err(violation) = self.truth.check_vote(&message) {
-            self.violated(violation);
-        }
-        let is_cut = self.cut.get(&(message.from, message.to)).is_some_and(|cut| cut.loses(self.time));
-        let losses = if self.is_healed { 0 } else { self.profile.losses };
-        if is_cut {
-            // Report at most once per tick, as the real transport does.
-            if self.unreachable.insert((message.from, message.to)) {
-                let machine = message.from as usize - 1;
-                let start = self.machines[machine].start;
-                self.after(TICK, Event::Unreachable { machine, start, node: message.to });
-            }
-            return;
-        }
-        if self.random.u64(..1000) < losses {
-            return;
-        }
-        if self.random.u64(..1000) < losses {
-            let delay = self.delay();
-            self.after(delay, Event::Deliver(Box::new(message.clone())));
-        }
-        let delay = self.delay();
-        self.after(delay, Event::Deliver(Box::new(message)));
-    }
-
-    /// Returns a random network delay. Most are a fraction of a tick, but some are long enough to reorder many
-    /// messages.
-    pub fn delay(&mut self) -> u64 {
-        match self.random.u64(..if self.is_healed { 90 } else { 100 }) {
-            99 => 1 + self.random.u64(..40 * TICK),
-            95.. => 1 + self.random.u64(..5 * TICK),
-            _ => 1 + self.random.u64(..TICK / 2),
-        }
-    }
-
-    fn note_unreachable(&mut self, at: usize, start: u64, node: u64) -> Option<usize> {
-        self.unreachable.remove(&(at as u64 + 1, node));
-        let machine = &mut self.machines[at];
-        if machine.start != start || machine.paused_until > self.time {
-            return None;
-        }
-        let result = machine.node.as_mut()?.note_unreachable(node);
-        self.check_stopped(at, result);
         Some(at)
     }
 
@@ -383,7 +327,7 @@ impl<'p> World<'p> {
         Some(at)
     }
 
-    fn check_stopped(&mut self, at: usize, result: Result<(), Stopped>) {
+    pub(super) fn check_stopped(&mut self, at: usize, result: Result<(), Stopped>) {
         let Err(stopped) = result else { return };
         self.trace(|| format!("node {} stops: {stopped}", at + 1));
         let machine = &mut self.machines[at];
@@ -422,7 +366,8 @@ impl<'p> World<'p> {
         machine.disk.fill(machine.is_full_until > self.time);
         let stops_in = (!self.is_healed && self.random.u64(..10) == 0).then(|| 1 + self.random.u32(..12));
         machine.disk.stop_in(stops_in);
-        let options = NodeOptions { seed: self.random.u64(..), ..self.options.clone() };
+        let mut options = NodeOptions { seed: self.random.u64(..), ..self.options.clone() };
+        options.log.streams = Some(machine.streams.open(&mut self.random));
         let mut disk = machine.disk.directory();
         if self.random.u64(..4) == 0 {
             // Ignore errors here, because opening the log reports them.
@@ -460,7 +405,7 @@ impl<'p> World<'p> {
     /// Takes a node's output, checks it and schedules the resulting events.
     pub fn collect(&mut self, at: usize) {
         let Some(node) = &mut self.machines[at].node else { return };
-        let output = node.take_output();
+        let (output, fed) = (node.take_output(), node.feed_streams());
         if let Err(violation) = self.check_applied(at) {
             self.violated(violation);
         }
@@ -492,5 +437,6 @@ impl<'p> World<'p> {
             self.after(delay, Event::JobDone { machine: at, start });
         }
         output.messages.into_iter().for_each(|message| self.send(message));
+        self.check_stopped(at, fed);
     }
 }

@@ -89,8 +89,8 @@ impl TransportState {
         if theirs.node != node {
             return Err(format!("the address belongs to node {}", theirs.node));
         }
-        if !theirs.supports_users && self.stores_users.load(Ordering::Relaxed) {
-            return Err(format!("node {node} runs a release that cannot read the replicated log's users: upgrade it"));
+        if theirs.layout.is_empty() && self.is_log_upgraded.load(Ordering::Relaxed) {
+            return Err(format!("node {node} runs a release that cannot read this cluster's log: upgrade it"));
         }
         self.check_proof(node, is_proven)
     }

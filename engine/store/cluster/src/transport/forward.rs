@@ -54,7 +54,7 @@ pub struct Forwarder {
 impl Forwarder {
     pub(super) fn start(shared: Arc<TransportState>, seed: u64) -> Self {
         let (batches, incoming) = mpsc::channel(QUEUE);
-        let bytes_max = shared.message_bytes_max;
+        let bytes_max = super::MESSAGE_BYTES_MAX;
         tokio::spawn(run(shared, incoming, Rng::with_seed(seed)));
         Self { batches, bytes_max }
     }

@@ -15,26 +15,13 @@ const SETTINGS_NAMED: usize = 5;
 /// A setting that only nodes of 0.5.0 send. It may differ between nodes, so it is ignored.
 const CAPACITY_SETTING: &str = "deduplication capacity";
 
-/// The level to which a node supports user tags in the log. It is sent with each raft message.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum UserSupport {
-    /// The node is of 0.6.0, or such a process may still resume on its data directory.
-    #[default]
-    Missing = 0,
-    /// The node can read tags.
-    Readable = 1,
-    /// The node can read tags, and has users.
-    Wanted = 2,
-}
-
-impl UserSupport {
-    pub(super) const fn from_wire(level: u32) -> Self {
-        match level {
-            0 => Self::Missing,
-            1 => Self::Readable,
-            _ => Self::Wanted,
-        }
-    }
+/// The state of a node that it sends with each raft message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Announcement {
+    /// Whether the node can read runs and user tags, and no process of 0.6.0 can resume on its data directory.
+    pub is_upgraded: bool,
+    /// Whether subscribers wait for new events: on this node, or on any node if this one is the leader.
+    pub is_followed: bool,
 }
 
 /// Returns the reason to reject a peer, if any. The message names both nodes, so that it can be shown on either side.
@@ -85,8 +72,11 @@ fn differences(ours: &Hello, theirs: &Hello) -> Option<String> {
         settings.extend(has_scopes.then(|| ("dedup.scope".to_owned(), hello.id_scope.clone())));
         settings
     });
-    let names: BTreeSet<&String> =
-        our_settings.keys().chain(their_settings.keys()).filter(|name| *name != CAPACITY_SETTING).collect();
+    // Since 0.7.0, the leader's limits and window decide, and each node accepts its entries.
+    let compares_all = ours.layout.is_empty() || theirs.layout.is_empty();
+    let is_compared =
+        |name: &&String| if compares_all { *name != CAPACITY_SETTING } else { name.starts_with("cluster.") };
+    let names: BTreeSet<&String> = our_settings.keys().chain(their_settings.keys()).filter(is_compared).collect();
     let differing: Vec<_> =
         names.into_iter().filter(|name| our_settings.get(*name) != their_settings.get(*name)).collect();
     let mut text = String::from("cluster settings differ");
@@ -122,7 +112,7 @@ mod tests {
             address: String::new(),
             settings: settings.into(),
             supports_receipts: true,
-            supports_users: true,
+            layout: Default::default(),
             id_scope: "topic".into(),
         }
     }
@@ -151,6 +141,17 @@ mod tests {
         }
         // Node 3 may have been added by an entry that this node has not received yet.
         assert_eq!(rejection_reason(&hello(1), &hello(3), &members()), None);
+    }
+
+    #[test]
+    fn upgraded_nodes_compare_only_the_cluster_section() {
+        let rejection = |name: &str| {
+            let [ours, mut theirs] = [1, 2].map(|node| Hello { layout: "[]".into(), ..hello(node) });
+            theirs.settings.insert(name.into(), "other".into());
+            rejection_reason(&ours, &Hello { id_scope: "global".into(), ..theirs }, &members())
+        };
+        assert_eq!(rejection("window"), None);
+        assert!(rejection("cluster.topics").unwrap().contains("cluster.topics is other on node 2"));
     }
 
     #[test]

@@ -137,8 +137,8 @@ impl Caller {
         let (channel, is_proven) = self.shared.open(self.node, &self.address).await?;
         let (frames, outgoing) = mpsc::channel(FRAMES_AHEAD);
         // The channel is empty, so this cannot fail.
-        let _ =
-            frames.try_send(RaftFrame { content: Some(Content::Hello(self.shared.hello.clone())), user_support: 0 });
+        let _ = frames
+            .try_send(RaftFrame { content: Some(Content::Hello(self.shared.hello.clone())), ..RaftFrame::default() });
         let called = PeerClient::new(channel).raft(ReceiverStream::new(outgoing)).await;
         let mut answers = called.map_err(|status| self.explain(&status))?.into_inner();
         let theirs = answers.message().await.map_err(|status| self.explain(&status))?;
@@ -158,7 +158,7 @@ impl Caller {
     async fn send(&self, messages: &mut mpsc::Receiver<Message>, frames: mpsc::Sender<RaftFrame>) {
         while let Some(message) = messages.recv().await {
             let size = message.compute_size() as usize;
-            if size > self.shared.message_bytes_max {
+            if size > super::MESSAGE_BYTES_MAX {
                 // Entry sizes are checked on proposal, so an oversized message must be a snapshot.
                 tracing::error!(
                     node = self.node,
@@ -168,8 +168,12 @@ impl Caller {
                 continue;
             }
             let Ok(bytes) = message.write_to_bytes() else { continue };
-            let user_support = self.shared.user_support.load(Ordering::Relaxed);
-            if frames.send(RaftFrame { content: Some(Content::Message(bytes.into())), user_support }).await.is_err() {
+            let super::Announcement { is_upgraded, is_followed } = **self.shared.announcement.load();
+            if frames
+                .send(RaftFrame { content: Some(Content::Message(bytes.into())), is_upgraded, is_followed })
+                .await
+                .is_err()
+            {
                 // The response stream will close too, and reports the cause.
                 std::future::pending::<()>().await;
             }

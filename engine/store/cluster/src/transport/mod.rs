@@ -32,7 +32,7 @@ pub mod wire;
 pub use arrival::Arrival;
 pub use connection::PeerTls;
 pub use forward::Forwarder;
-pub use hello::{PROTOCOL, UserSupport};
+pub use hello::{Announcement, PROTOCOL};
 pub(crate) use member_hosts::MemberHosts;
 pub(crate) use operate::out_of_service;
 pub use operate::{Objection, Operate, Operated, Operator};
@@ -46,7 +46,7 @@ pub type Notify = Arc<dyn Fn() + Send + Sync>;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -57,7 +57,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, watch};
 use tonic::transport::Server;
 
-use crate::format::{Members, POSITIONS_BYTES_MAX};
+use crate::format::Members;
 use connection::PeerAdmission;
 use receive::Receiver;
 use take::FORWARDED_AHEAD;
@@ -77,13 +77,16 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum time to wait for running tasks during shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// Maximum size of a message. It has room for the largest frame that any node can allow, beside other events and ids.
+const MESSAGE_BYTES_MAX: usize = 32 << 20;
+
 /// A raft message received from another node.
 #[derive(Debug)]
 pub struct Incoming {
     /// The sender's handshake message.
     pub from: Arc<Hello>,
     pub message: Message,
-    pub user_support: UserSupport,
+    pub announcement: Announcement,
 }
 
 pub struct TransportOptions {
@@ -97,8 +100,6 @@ pub struct TransportOptions {
     pub members: Members,
     /// The cluster's initial membership. It is sent to nodes that are still bootstrapping.
     pub founded: Option<Membership>,
-    /// Maximum size of an entry or a snapshot, in bytes.
-    pub entry_bytes_max: usize,
     pub seed: u64,
     /// Called when forwarded events are available.
     pub notify: Notify,
@@ -110,7 +111,6 @@ struct TransportState {
     hello: Hello,
     tls: Option<PeerTls>,
     secret: Arc<Secret>,
-    message_bytes_max: usize,
     /// The members currently known to this node.
     members: ArcSwap<Members>,
     /// Configured addresses by node id, which override those in the log.
@@ -122,10 +122,9 @@ struct TransportState {
     count_dead_letters: std::sync::OnceLock<program_calls::CountDeadLetters>,
     inbox: Sender<Incoming>,
     inbox_full: AtomicU64,
-    /// The [`UserSupport`] that this node announces, and whether its log may have user tags. Neither publishes other
-    /// data, so all accesses are Relaxed.
-    user_support: AtomicU32,
-    stores_users: AtomicBool,
+    announcement: ArcSwap<Announcement>,
+    /// It publishes no other data, so all accesses are Relaxed.
+    is_log_upgraded: AtomicBool,
     refusals: Arc<Refusals>,
     /// The current leader, as reported by the raft thread.
     leader: watch::Sender<Option<u64>>,
@@ -194,8 +193,7 @@ pub struct Transport {
 impl Transport {
     /// Starts the transport and accepts connections. Incoming raft messages are sent to `inbox`.
     pub fn start(options: TransportOptions, inbox: Sender<Incoming>) -> io::Result<Started> {
-        let TransportOptions { listener, tls, secret, hello, members, founded, entry_bytes_max, seed, notify, operate } =
-            options;
+        let TransportOptions { listener, tls, secret, hello, members, founded, seed, notify, operate } = options;
         let runtime = connection::new_runtime()?;
         let (program_calls, waiting_calls) = crossbeam_channel::bounded(program_calls::QUEUE_DEPTH);
         let (forwarded, events) = mpsc::channel(FORWARDED_AHEAD);
@@ -203,7 +201,6 @@ impl Transport {
             hello,
             tls: tls.clone(),
             secret: secret.into(),
-            message_bytes_max: entry_bytes_max.max(POSITIONS_BYTES_MAX) + ENVELOPE_BYTES,
             members: ArcSwap::from_pointee(members),
             addresses: ArcSwap::default(),
             program_calls,
@@ -212,8 +209,8 @@ impl Transport {
             count_dead_letters: Default::default(),
             inbox,
             inbox_full: AtomicU64::new(0),
-            user_support: AtomicU32::new(0),
-            stores_users: AtomicBool::new(false),
+            announcement: ArcSwap::default(),
+            is_log_upgraded: AtomicBool::new(false),
             refusals: Arc::default(),
             leader: watch::Sender::new(None),
             forwarded,
@@ -226,7 +223,7 @@ impl Transport {
         let admission = PeerAdmission { node: shared.hello.node, tls, hosts, secret: shared.secret.clone() };
         let [unproven, proven] = connection::listen(&runtime, listener, admission, shared.refusals.clone())?;
         // A frame is a little larger than the message in it.
-        let frame_bytes_max = shared.message_bytes_max + ENVELOPE_BYTES;
+        let frame_bytes_max = MESSAGE_BYTES_MAX + ENVELOPE_BYTES;
         for (connections, is_proven) in [(unproven, false), (proven, true)] {
             let receiver = Receiver { shared: shared.clone(), is_proven };
             let server = Server::builder()

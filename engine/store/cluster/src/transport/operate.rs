@@ -115,7 +115,7 @@ impl TransportState {
             let (channel, is_proven) = opened.map_err(Status::unavailable)?;
             self.check_proof(node, is_proven).map_err(Status::unavailable)?;
             // The entries for a repair may exceed their size limit by one entry.
-            let mut client = PeerClient::new(channel).max_decoding_message_size(2 * self.message_bytes_max);
+            let mut client = PeerClient::new(channel).max_decoding_message_size(2 * super::MESSAGE_BYTES_MAX);
             let operation = Operation { hello: Some(self.hello.clone()), what };
             client.operate(operation).await.map(Response::into_inner)
         };

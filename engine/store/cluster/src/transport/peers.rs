@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 
 use super::link::Link;
 use super::wire::Hello;
-use super::{Incoming, TransportState, UserSupport};
+use super::{Announcement, Incoming, TransportState};
 use crate::format::{Member, Members};
 
 /// Idle time after which a peer that is not a member is evicted.
@@ -22,8 +22,8 @@ struct Peer {
     directory: u64,
     /// The time of the last message from this peer.
     last_contact: Option<Instant>,
-    /// The level that the last message has announced.
-    user_support: UserSupport,
+    /// The handshake and the announcement of that message.
+    heard: Option<(Arc<Hello>, Announcement)>,
     /// Link for heartbeats, votes and responses.
     control: Link,
     /// Link for entries and snapshots, which are delivered in order.
@@ -84,21 +84,14 @@ impl Peers {
         let (control, entries) = (link(), link());
         self.peers.insert(
             node,
-            Peer {
-                address: address.clone(),
-                directory: *directory,
-                last_contact: None,
-                user_support: UserSupport::Missing,
-                control,
-                entries,
-            },
+            Peer { address: address.clone(), directory: *directory, last_contact: None, heard: None, control, entries },
         );
     }
 
     /// Accepts an incoming message. Returns `None` if the sender has a member's node id but not that member's directory
     /// id.
     pub(crate) fn accept_message(&mut self, incoming: Incoming) -> Option<Message> {
-        let Incoming { from, message, user_support } = incoming;
+        let Incoming { from, message, announcement } = incoming;
         let Hello { node, directory, address, .. } = &*from;
         if self.members.get(node).is_some_and(|member| member.directory != *directory) {
             return None;
@@ -110,19 +103,39 @@ impl Peers {
         }
         let peer = self.peers.get_mut(node)?;
         peer.last_contact = Some(Instant::now());
-        peer.user_support = user_support;
+        peer.heard = Some((from, announcement));
         Some(message)
     }
 
-    /// Sets the level that this node announces, and whether it rejects the peers that cannot read user tags.
-    pub(crate) fn set_user_support(&self, own: UserSupport, stores_users: bool) {
-        self.shared.user_support.store(own as u32, Ordering::Relaxed);
-        self.shared.stores_users.store(stores_users, Ordering::Relaxed);
+    /// Sets this node's announcement, and whether it rejects peers of 0.6.0.
+    pub(crate) fn announce(&self, own: Announcement, is_log_upgraded: bool) {
+        if **self.shared.announcement.load() != own {
+            self.shared.announcement.store(Arc::new(own));
+        }
+        self.shared.is_log_upgraded.store(is_log_upgraded, Ordering::Relaxed);
     }
 
-    /// Returns the level that another node has last announced.
-    pub(crate) fn user_support(&self, node: u64) -> UserSupport {
-        self.peers.get(&node).map_or(UserSupport::Missing, |peer| peer.user_support)
+    fn heard(&self, node: u64) -> Option<&(Arc<Hello>, Announcement)> {
+        self.peers.get(&node)?.heard.as_ref()
+    }
+
+    /// Returns another node's last announcement.
+    pub(crate) fn announcement(&self, node: u64) -> Announcement {
+        self.heard(node).map(|(_, announcement)| *announcement).unwrap_or_default()
+    }
+
+    pub(crate) fn own_layout(&self) -> bytes::Bytes {
+        self.shared.hello.layout.clone()
+    }
+
+    /// Returns whether another node is known to have the same layout as this one.
+    pub(crate) fn has_own_layout(&self, node: u64) -> bool {
+        self.heard(node).is_some_and(|(hello, _)| hello.layout == self.shared.hello.layout)
+    }
+
+    /// Returns whether another node is known to have another layout, or none.
+    pub(crate) fn lacks_layout(&self, node: u64) -> bool {
+        self.heard(node).is_some() && !self.has_own_layout(node)
     }
 
     /// Sends a message without blocking. Raft retransmits any lost messages.

@@ -19,7 +19,7 @@ use super::wire::forward_frame::Content as Forwarded;
 use super::wire::peer_server::Peer;
 use super::wire::raft_frame::Content;
 use super::wire::{ForwardAnswer, ForwardFrame, Founding, Hello, NodeState, Operation, RaftFrame};
-use super::{Incoming, TransportState, UserSupport};
+use super::{Announcement, Incoming, TransportState};
 use crate::decoding;
 
 pub struct Receiver {
@@ -136,8 +136,8 @@ async fn receive(mut frames: Streaming<RaftFrame>, shared: &TransportState, from
                 message.from, message.to
             )));
         }
-        let user_support = UserSupport::from_wire(frame.user_support);
-        match shared.inbox.try_send(Incoming { from: from.clone(), message, user_support }) {
+        let announcement = Announcement { is_upgraded: frame.is_upgraded, is_followed: frame.is_followed };
+        match shared.inbox.try_send(Incoming { from: from.clone(), message, announcement }) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => drop(shared.inbox_full.fetch_add(1, Ordering::Relaxed)),
             Err(TrySendError::Disconnected(_)) => return Err(Status::unavailable("the node is shutting down")),

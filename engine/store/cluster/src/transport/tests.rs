@@ -36,7 +36,7 @@ fn hello(node: u64, address: String) -> Hello {
         address,
         settings: BTreeMap::new(),
         supports_receipts: true,
-        supports_users: true,
+        layout: Default::default(),
         id_scope: String::new(),
     }
 }
@@ -76,7 +76,6 @@ fn start(listener: TcpListener, tls: Option<PeerTls>, hello: Hello, members: &Me
         hello,
         members: members.clone(),
         founded: None,
-        entry_bytes_max: ENTRY_BYTES_MAX,
         seed: 1,
         notify: Arc::new(|| {}),
         operate: Box::new(|_, answer| drop(answer.send(Ok(wire::NodeState::default())))),

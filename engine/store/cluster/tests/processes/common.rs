@@ -1,13 +1,13 @@
 //! Shared test helpers: a record format, node options and a log reader.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use eventstream_cluster::format::{HEAD_BYTES, HEADER_BYTES, Head, Kind, Tip};
-use eventstream_cluster::{CommittedIds, EventId, Log, LogOptions, LoggedId, NodeOptions, Records};
+use eventstream_cluster::driver::StreamReader;
+use eventstream_cluster::format::MAIN_STREAM;
+use eventstream_cluster::{
+    CommittedIds, EventId, Excerpt, LogOptions, LoggedId, NodeOptions, Records, Step, StreamQueue,
+};
 use eventstream_core::dedup::DedupConfig;
 
 /// Size of a test record: an offset, a timestamp and an id.
@@ -44,7 +44,7 @@ pub fn ids_for(options: &NodeOptions) -> Arc<CommittedIds> {
 pub fn options(segment_bytes: u64) -> NodeOptions {
     let window_ns = 600_000_000_000;
     NodeOptions {
-        log: LogOptions { segment_bytes, retention_bytes: 1 << 30, window_ns, tail_bytes: 16 << 10 },
+        log: LogOptions { segment_bytes, retention_bytes: 1 << 30, window_ns, tail_bytes: 16 << 10, streams: None },
         election_ticks: 50,
         heartbeat_ticks: 10,
         uncommitted_bytes: 1 << 20,
@@ -55,45 +55,31 @@ pub fn options(segment_bytes: u64) -> NodeOptions {
     }
 }
 
-/// Reads applied entries directly from the log files, as a reader thread would.
-pub struct Follower {
-    pub directory: PathBuf,
-    /// Number of the current segment. `position` is the byte position within it.
-    segment: u64,
-    position: usize,
-    /// The offset following the last event read.
-    pub next_offset: u64,
+/// Starts a thread that stands for the log writer, and calls `each` with the first offset and the records of each run.
+/// It stores nothing, so a node starts with the oldest entry in its log.
+pub fn follow(mut each: impl FnMut(u64, &[u8]) + Send + 'static) -> Arc<StreamQueue> {
+    let (wake, woken) = std::sync::mpsc::channel();
+    let queue = Arc::new(StreamQueue::new(move || _ = wake.send(())));
+    let weak = Arc::downgrade(&queue);
+    std::thread::spawn(move || {
+        for queue in woken.iter().map_while(|()| weak.upgrade()) {
+            for step in queue.take().0 {
+                let end = match step {
+                    Step::Append(run) if run.bytes.is_empty() => run.offsets.end,
+                    Step::Append(run) => {
+                        each(run.offsets.start, &run.bytes);
+                        run.offsets.end
+                    }
+                    Step::Skip { until, .. } => until,
+                };
+                queue.note_written(MAIN_STREAM, end, end);
+            }
+        }
+    });
+    queue
 }
 
-impl Follower {
-    pub fn new(directory: PathBuf) -> Self {
-        Self { directory, segment: 0, position: HEADER_BYTES, next_offset: 0 }
-    }
-
-    /// Reads all newly applied entries, and calls `each` with the first offset and the records of every entry that has
-    /// events.
-    pub fn follow(&mut self, log: &Log, applied: &Tip, mut each: impl FnMut(u64, &[u8])) {
-        for extent in log.extents(applied) {
-            if extent.number < self.segment {
-                continue;
-            }
-            if extent.number > self.segment {
-                (self.segment, self.position) = (extent.number, HEADER_BYTES);
-            }
-            let mut bytes = vec![0; extent.end as usize - self.position];
-            let file = File::open(self.directory.join(&**extent.file)).unwrap();
-            file.read_exact_at(&mut bytes, self.position as u64).unwrap();
-            let mut rest = &bytes[..];
-            while !rest.is_empty() {
-                let head = Head::decode(rest, extent.salt).expect("the entry is corrupt");
-                if head.kind == Kind::Events {
-                    let payload = &rest[HEAD_BYTES..HEAD_BYTES + head.payload_bytes as usize];
-                    each(head.tip.next_offset - u64::from(head.events), payload);
-                    self.next_offset = head.tip.next_offset;
-                }
-                rest = &rest[head.entry_bytes()..];
-            }
-            self.position = extent.end as usize;
-        }
-    }
+/// Returns the response of a node that has no events other than those in its log.
+pub fn no_streams() -> StreamReader {
+    Arc::new(|_| Ok(Excerpt::Expired(u64::MAX).into()))
 }

@@ -14,7 +14,6 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, channel, sync_channel};
@@ -22,19 +21,20 @@ use std::thread::spawn;
 use std::time::Duration;
 
 use eventstream_cluster::bootstrap::{self, BootstrapOptions};
-use eventstream_cluster::driver::{Answer, Applied, Driver, DriverOptions, Handle, Proposed, Request};
+use eventstream_cluster::driver::{Answer, Driver, DriverOptions, Handle, Proposed, Request};
 use eventstream_cluster::transport::{Arrival, ForwardedEvents};
-use eventstream_cluster::{Change, Claim, EventId};
+use eventstream_cluster::{Change, Claim, EventId, Events, StreamQueue};
 use eventstream_core::dedup::IdKey;
 
 use crate::cluster::{NODES, PEER_PORT, TEST_PORT};
-use crate::common::{self, Follower, Plain, RECORD_BYTES, record};
+use crate::common::{self, Plain, RECORD_BYTES, record};
 
 pub const SEGMENT_BYTES: u64 = 64 << 10;
 
-fn options(setup: &str, applied: Applied) -> DriverOptions {
+fn options(setup: &str, streams: Arc<StreamQueue>) -> DriverOptions {
     let [directory, host, topics, protocol, window] = setup.lines().collect::<Vec<_>>().try_into().unwrap();
     let mut node = common::options(SEGMENT_BYTES);
+    node.log.streams = Some(streams);
     if window == "short" {
         (node.log.window_ns, node.log.retention_bytes) = (200_000_000, 2 * SEGMENT_BYTES);
     }
@@ -48,11 +48,11 @@ fn options(setup: &str, applied: Applied) -> DriverOptions {
         tls: None,
         settings: [("topics".into(), topics.into())].into(),
         id_scope: String::new(),
-        user_support: Box::new(Default::default),
+        layout: Vec::new(),
+        announcement: Box::new(Default::default),
         protocol: protocol.parse().unwrap(),
-        applied,
+        read_stream: common::no_streams(),
         maintenance: Arc::default(),
-        scrub_bytes_per_s: 0,
         forwarded: Arc::new(|| {}),
     }
 }
@@ -64,8 +64,7 @@ pub fn run(setup: &str) -> ! {
         std::process::exit(1);
     });
     let delivered = Arc::new(AtomicU64::new(0));
-    let directory = setup.lines().next().unwrap().into();
-    let options = options(setup, read(directory, delivered.clone(), setup.ends_with("short")));
+    let options = options(setup, read(delivered.clone(), setup.ends_with("short")));
     let host = options.address.split(':').next().unwrap().to_owned();
     bootstrap(&options, host.rsplit_once('.').unwrap());
     let port = TcpListener::bind((host, TEST_PORT)).unwrap();
@@ -99,21 +98,18 @@ fn bootstrap(options: &DriverOptions, (network, node): (&str, &str)) {
     }
 }
 
-/// Returns a callback that checks that committed events are intact and in order. Gaps are allowed only if `may_skip` is
-/// set.
-fn read(directory: PathBuf, delivered: Arc<AtomicU64>, may_skip: bool) -> Applied {
-    let mut follower = Follower::new(directory);
+/// Returns a queue whose reader checks that committed events are intact and in order. Gaps are allowed only if
+/// `may_skip` is set.
+fn read(delivered: Arc<AtomicU64>, may_skip: bool) -> Arc<StreamQueue> {
     let mut expected = 0;
-    Box::new(move |log, tip| {
-        follower.follow(log, tip, |first, records| {
-            let is_whole = records.len().is_multiple_of(RECORD_BYTES);
-            if !is_whole || first < expected || (first > expected && !may_skip) {
-                eprintln!("expected offset {expected}, not {first} with {} bytes", records.len());
-                std::process::exit(1);
-            }
-            expected = first + (records.len() / RECORD_BYTES) as u64;
-        });
-        delivered.store(follower.next_offset, Ordering::Relaxed);
+    common::follow(move |first, records| {
+        let is_whole = records.len().is_multiple_of(RECORD_BYTES);
+        if !is_whole || first < expected || (first > expected && !may_skip) {
+            eprintln!("expected offset {expected}, not {first} with {} bytes", records.len());
+            std::process::exit(1);
+        }
+        expected = first + (records.len() / RECORD_BYTES) as u64;
+        delivered.store(expected, Ordering::Relaxed);
     })
 }
 
@@ -235,8 +231,7 @@ fn send(handle: &Handle, ids: Vec<EventId>) -> String {
         match ask(handle, |answer| Request::Propose {
             is_cancelled: None,
             term: *term,
-            records,
-            events,
+            events: Events::Plain(records, events),
             receipt: Default::default(),
             answer,
         }) {

@@ -11,11 +11,11 @@ use eventstream_cluster::Directory;
 use eventstream_cluster::driver::{Driver, DriverOptions, Proposed, Request, StartError};
 use eventstream_cluster::format::{IDENTITY_FILE, Identity, Member, State, Tip, epoch_of};
 use eventstream_cluster::recovery::Survivor;
-use eventstream_cluster::{Age, Claim, Job, Node, Place, create, transport};
+use eventstream_cluster::{Age, Claim, Events, Job, Node, Place, create, transport};
 use eventstream_core::dedup::IdKey;
 use tempfile::TempDir;
 
-use crate::common::{Follower, Plain, ids_for, options, record};
+use crate::common::{Plain, follow, ids_for, no_streams, options, record};
 
 const TICK_NS: u64 = 1_000_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,7 +88,7 @@ fn committed_ids_are_remembered_after_a_restart() {
         let id = [number; 16];
         assert_eq!(node.claim(&IdKey::global(id), Age::default()), Claim::New { term });
         assert_eq!(node.claim(&IdKey::global(id), Age::default()), Claim::UnderWay);
-        let place = node.propose(200 * TICK_NS, term, record(&id), 1).unwrap();
+        let place = node.propose(200 * TICK_NS, term, Events::Plain(record(&id), 1)).unwrap();
         assert_eq!(place.first_offset, u64::from(number));
         assert_eq!(disk.work(&mut node), [place]);
         assert_eq!(node.claim(&IdKey::global(id), Age::default()), Claim::Duplicate);
@@ -107,7 +107,8 @@ fn committed_ids_are_remembered_after_a_restart() {
 #[test]
 fn a_learner_that_is_recovered_leads_alone_at_its_new_address() {
     let directory = make_among(&[(1, true), (2, true), (9, false)], &[]);
-    let identity = Survivor::open_with_window(directory.path(), u64::MAX).unwrap().recover("127.0.0.1:7001").unwrap();
+    let identity =
+        Survivor::open_with_window(directory.path(), u64::MAX).unwrap().recover("127.0.0.1:7001", [].into()).unwrap();
     assert!(identity.cluster != 1 && identity.epoch == 2, "{identity:?}");
     let mut node = open(directory.path());
     assert_eq!(epoch_of(lead(&mut node, &DiskThread::new(directory.path()))), 2);
@@ -121,7 +122,7 @@ fn an_interrupted_recovery_mixes_no_epochs_and_can_be_repeated() {
     let log_one = |number: u8| {
         let (mut node, disk) = (open(directory.path()), DiskThread::new(directory.path()));
         let term = lead(&mut node, &disk);
-        node.propose(200 * TICK_NS, term, record(&[number; 16]), 1).unwrap();
+        node.propose(200 * TICK_NS, term, Events::Plain(record(&[number; 16]), 1)).unwrap();
         disk.work(&mut node);
         node
     };
@@ -129,7 +130,7 @@ fn an_interrupted_recovery_mixes_no_epochs_and_can_be_repeated() {
     // Simulate an interruption after only the new identity was written.
     std::fs::write(directory.path().join(IDENTITY_FILE), Identity { cluster: 2, epoch: 2, ..first }.encode()).unwrap();
     log_one(1);
-    Survivor::open_with_window(directory.path(), u64::MAX).unwrap().recover("127.0.0.1:7000").unwrap();
+    Survivor::open_with_window(directory.path(), u64::MAX).unwrap().recover("127.0.0.1:7000", [].into()).unwrap();
     let node = log_one(2);
     let mut extents = node.log().extents(&node.state().tip);
     extents.retain(|extent| extent.next_offset > extent.first_offset);
@@ -154,27 +155,26 @@ fn only_a_member_with_a_log_can_be_recovered() {
 /// Starts a driver, and returns it with a channel that yields each event's offset and number once it is readable.
 fn start(directory: &Path) -> Result<(Driver, Receiver<(u64, u8)>), StartError> {
     let (offsets, readable) = channel();
-    let mut follower = Follower::new(directory.to_owned());
+    let mut node = options(4096);
+    node.log.streams = Some(follow(move |offset, records| {
+        assert_eq!(records[16..], [records[16]; 16]);
+        offsets.send((offset, records[16])).unwrap();
+    }));
     let options = DriverOptions {
         directory: directory.to_owned(),
-        node: options(4096),
-        ids: ids_for(&options(4096)),
+        ids: ids_for(&node),
+        node,
         tick: Duration::from_millis(1),
         listener: TcpListener::bind("127.0.0.1:0").unwrap(),
         address: "127.0.0.1:7000".into(),
         tls: None,
         settings: BTreeMap::new(),
         id_scope: String::new(),
-        user_support: Box::new(Default::default),
+        layout: Vec::new(),
+        announcement: Box::new(Default::default),
         protocol: transport::PROTOCOL,
-        applied: Box::new(move |log, tip| {
-            follower.follow(log, tip, |offset, records| {
-                assert_eq!(records[16..], [records[16]; 16]);
-                offsets.send((offset, records[16])).unwrap();
-            });
-        }),
+        read_stream: no_streams(),
         maintenance: Arc::default(),
-        scrub_bytes_per_s: 0,
         forwarded: Arc::new(|| {}),
     };
     Ok((Driver::start(options, Plain)?.0, readable))
@@ -192,8 +192,7 @@ fn log(driver: &Driver, number: u8) -> Place {
                 .handle()
                 .ask(Request::Propose {
                     term,
-                    records: record(&id),
-                    events: 1,
+                    events: Events::Plain(record(&id), 1),
                     receipt: Default::default(),
                     is_cancelled: None,
                     answer

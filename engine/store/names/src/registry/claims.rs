@@ -132,12 +132,17 @@ impl<Caller> Registry<Caller> {
             Some(_) => answering.streams.position_at(&key.stream, Destination::Earliest).unwrap_or_default(),
             None => claim.position.position(),
         };
+        let of_name = self.records.range(CursorKey { stream: String::new(), ..key.clone() }..);
+        let of_name = of_name.take_while(|(other, _)| (&other.name, other.kind) == (&key.name, key.kind));
+        let last_tag = of_name.map(|(_, record)| self.stamp(record).tag()).max();
+        let tag = last_tag.map_or(Some(0), |tag| tag.checked_add(1)).ok_or(Verdict::Full)?;
+        let number = self.next_number() << u8::BITS | u64::from(tag);
         let record = Record {
             definition: claim.position.definition(claim.payload_filter.clone()),
             owner: None,
             created_ns: claim.created_ns,
             is_exclusive,
-            terms: Terms { number: self.next_number(), revision: (self.tenure.term, 0), ..Terms::default() },
+            terms: Terms { number, revision: (self.tenure.term, 0), ..Terms::default() },
             holder: Holder::free(),
             ticket: 0,
             started_at: (claim.purpose == Purpose::Create).then_some(position.next),

@@ -98,9 +98,17 @@ impl IdList {
         self.bytes.extend_from_slice(&id);
     }
 
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
     /// Returns each id with its log time.
     pub fn iter(&self) -> impl Iterator<Item = (LoggedId<'_>, u64)> {
-        let mut fields = Fields(&self.bytes);
+        Self::decode(&self.bytes)
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> impl Iterator<Item = (LoggedId<'_>, u64)> {
+        let mut fields = Fields(bytes);
         let mut logged = LoggedId::default();
         let mut time_ns = 0;
         std::iter::from_fn(move || {
@@ -132,7 +140,7 @@ mod tests {
             (6, b"a", 0, 9),
         ];
         let events = events.map(|(id, topic, user, time_ns)| {
-            (LoggedId { id: [id; 16], topic, user: UserTag(user), payload: None }, time_ns)
+            (LoggedId { id: [id; 16], topic, user: UserTag(user), digest: None }, time_ns)
         });
         let mut ids = IdList::default();
         events.iter().for_each(|(logged, time_ns)| ids.push(*logged, *time_ns));

@@ -26,15 +26,22 @@ pub enum Kind {
     /// has a payload.
     #[default]
     Empty = 0,
+    /// Plain records of the main stream. Leaders write these until all members have been upgraded from 0.6.0.
     Events = 1,
     Members = 2,
     /// The read position of a durable subscription.
     Position = 3,
+    /// [Runs](super::Run) of events in any streams, and their ids.
+    Runs = 4,
 }
 
 impl Kind {
     fn from_code(code: u8) -> Option<Self> {
-        [Self::Empty, Self::Events, Self::Members, Self::Position].into_iter().find(|kind| *kind as u8 == code)
+        [Self::Empty, Self::Events, Self::Members, Self::Position, Self::Runs].get(usize::from(code)).copied()
+    }
+
+    pub const fn has_events(self) -> bool {
+        matches!(self, Self::Events | Self::Runs)
     }
 }
 

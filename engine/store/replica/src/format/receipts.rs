@@ -128,7 +128,7 @@ pub struct Receipts {
 impl Receipts {
     pub(super) fn apply(&mut self, index: u64, kind: Kind, payload: &[u8]) {
         if let Some((_, receipt)) = self.pending.take().filter(|(at, _)| at + 1 == index)
-            && (kind == Kind::Events || !is_enabled(Safeguard::ReceiptsNeedTheirEvents))
+            && (kind.has_events() || !is_enabled(Safeguard::ReceiptsNeedTheirEvents))
         {
             self.add(&receipt);
         }

@@ -1,11 +1,12 @@
-//! The replicated state other than events: cluster membership, the positions of durable subscriptions, and receipts.
+//! The replicated state other than events: the members, the positions of durable subscriptions, receipts, and the
+//! streams' layout and ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 
 use super::fields::{Fields, put_prefixed, put_u32, put_u64, put_u64s, seal, unseal};
-use super::{Kind, Receipts, Tip};
+use super::{Kind, MAIN_STREAM, Receipts, StreamEnds, Tip, directory};
 use crate::safeguard::{Safeguard, is_enabled};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,8 +50,12 @@ pub const POSITIONS_BYTES_MAX: usize = 1 << 20;
 /// would corrupt one that has a field which they drop. They preserve and ignore an unknown name with this prefix.
 const RECEIPTS_NAME: &str = "owner receipts";
 
-/// The name of the position that records that all members can read user tags. It is never deleted.
-pub const USER_TAGS_KEY: &str = "user tags";
+/// The name under which the ends of the streams are encoded among the positions.
+const ENDS_NAME: &str = "stream ends";
+
+/// The name of the position that assigns topics to streams, in the application's encoding. It is first written once all
+/// members have been upgraded from 0.6.0, and is never deleted.
+pub const LAYOUT_KEY: &str = "stream layout";
 
 /// The state after applying the entry at `tip`. Also used as the raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -62,6 +67,8 @@ pub struct State {
     /// The position of each durable subscription, in an encoding defined by the application.
     pub positions: BTreeMap<String, Vec<u8>>,
     pub receipts: Receipts,
+    /// Empty until the first entry with runs; see [`State::stream_ends`].
+    pub ends: StreamEnds,
 }
 
 impl State {
@@ -71,6 +78,10 @@ impl State {
         match kind {
             Kind::Members => self.change_members(payload),
             Kind::Position => self.change_position(payload),
+            Kind::Runs => {
+                self.ends = self.stream_ends();
+                self.ends.extend(directory(payload).into_iter().flatten().map(|(stream, run, _)| (stream, run.end)));
+            }
             Kind::Empty | Kind::Events => {}
         }
     }
@@ -123,9 +134,13 @@ impl State {
         }
     }
 
-    /// Returns whether the log's records may have user tags.
-    pub fn stores_users(&self) -> bool {
-        self.positions.contains_key(USER_TAGS_KEY)
+    /// Returns whether the log may have runs and user tags, which 0.6.0 cannot read.
+    pub fn is_upgraded(&self) -> bool {
+        self.positions.contains_key(LAYOUT_KEY) || !self.ends.is_empty()
+    }
+
+    pub fn stream_ends(&self) -> StreamEnds {
+        if self.ends.is_empty() { [(MAIN_STREAM.into(), self.tip.next_offset)].into() } else { self.ends.clone() }
     }
 
     pub fn positions_bytes(&self) -> usize {
@@ -146,6 +161,11 @@ impl State {
         let mut positions = self.positions.clone();
         if self.receipts.are_enabled && is_enabled(Safeguard::ReceiptsAreSaved) {
             positions.insert(RECEIPTS_NAME.into(), self.receipts.encode());
+        }
+        for (stream, end) in &self.ends {
+            let ends = positions.entry(ENDS_NAME.into()).or_default();
+            put_prefixed(ends, stream.as_bytes());
+            put_u64(ends, *end);
         }
         put_u32(&mut bytes, positions.len() as u32);
         for (name, position) in &positions {
@@ -170,7 +190,10 @@ impl State {
         }
         let receipts =
             positions.remove(RECEIPTS_NAME).map_or(Some(Receipts::default()), |bytes| Receipts::decode(&bytes))?;
-        Some(Self { tip, members, removed, positions, receipts })
+        let ends = positions.remove(ENDS_NAME).unwrap_or_default();
+        let mut ends = Fields(&ends);
+        let ends = std::iter::from_fn(|| Some((ends.text()?, ends.u64()?))).collect();
+        Some(Self { tip, members, removed, positions, receipts, ends })
     }
 }
 
@@ -244,6 +267,7 @@ mod tests {
             removed: [3, 9].into(),
             positions: [("billing".into(), vec![3, 4])].into(),
             receipts: Receipts::default(),
+            ends: [(MAIN_STREAM.into(), 1), ("orders".into(), 3)].into(),
         };
         let marks = vec![Mark { index: 3, offset: 2, position: 128 }];
         let index = Index { resets: true, state, end: 900, marks, terms: vec![(3, 1), (8, 2)] };

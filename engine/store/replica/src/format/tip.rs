@@ -10,7 +10,7 @@ pub struct Tip {
     pub term: u64,
     /// The log's logical time, in nanoseconds. Only the leader's clock advances it, and it never decreases.
     pub time_ns: u64,
-    /// The offset that will be assigned to the next event.
+    /// Number of events in all streams so far. In a log without runs, it is the offset of the next event.
     pub next_offset: u64,
     /// Checksum of all entries up to this one.
     pub running: u32,

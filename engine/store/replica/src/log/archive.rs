@@ -12,7 +12,7 @@ use super::segment::{Scan, Segment};
 use super::survey::{Strictness, Survey};
 use super::{Extent, Log, OpenError};
 use crate::Directory;
-use crate::format::{Entry, HEAD_BYTES, HEADER_BYTES, Head, Kind, Members, Tip, encode_entry};
+use crate::format::{Entry, HEAD_BYTES, HEADER_BYTES, Head, Kind, Members, State, Tip, directory, encode_entry};
 
 #[derive(Clone, Debug, Default)]
 pub struct Archive {
@@ -20,6 +20,8 @@ pub struct Archive {
     /// Index of the last entry known to be committed.
     pub committed: u64,
     pub members: Members,
+    /// The state before the first segment. Only a survey sets it.
+    pub base: State,
     /// Offsets at the end of the log that were once durable but have been lost.
     pub lost_offsets: Option<Range<u64>>,
     /// Offsets before the first segment that have been lost, or that retention is just deleting.
@@ -49,7 +51,7 @@ impl fmt::Display for Corruption {
         match (entries.is_empty(), offsets.is_empty()) {
             (true, _) => write!(f, "the header of {file}"),
             (_, true) => write!(f, "entry {} in {file}", entries.start),
-            _ => write!(f, "offsets {} to {} (entry {} in {file})", offsets.start, offsets.end - 1, entries.start),
+            _ => write!(f, "{} events (entry {} in {file})", offsets.end - offsets.start, entries.start),
         }
     }
 }
@@ -85,7 +87,7 @@ impl Log {
             marks: segment.marks.clone(),
             ..*segment
         });
-        Archive { segments: segments.collect(), committed: applied, members, lost_offsets: None, lost_start: None }
+        Archive { segments: segments.collect(), committed: applied, members, ..Archive::default() }
     }
 }
 
@@ -96,8 +98,15 @@ impl Archive {
         let end = survey.last().next_offset;
         let lost_offsets = survey.has_lost_tail.then(|| end..survey.recorded.next_offset.max(end));
         let committed = survey.commit.min(survey.last().index);
-        let (members, lost_start) = (survey.state.members, survey.lost_start);
-        Ok(Self { segments: survey.segments.into(), committed, members, lost_offsets, lost_start })
+        let Survey { segments, state, base, lost_start, .. } = survey;
+        Ok(Self {
+            segments: segments.into(),
+            committed,
+            members: state.members,
+            base: base.state,
+            lost_offsets,
+            lost_start,
+        })
     }
 
     /// Returns the index of the first retained entry.
@@ -115,9 +124,9 @@ impl Archive {
         self.segments.iter().map(Segment::extent).collect()
     }
 
-    /// Returns the number of each segment, and the range of its committed entries.
-    pub fn committed_entries(&self) -> impl Iterator<Item = (u64, RangeInclusive<u64>)> {
-        self.segments.iter().map(|one| (one.name.number, one.name.base_index..=one.last.index.min(self.committed)))
+    /// Returns the state at the end of each leading segment that has an index file.
+    pub fn states(&self) -> impl Iterator<Item = &State> {
+        self.segments.iter().map_while(|segment| Some(&segment.index.as_ref()?.state))
     }
 
     pub fn has_segment(&self, number: u64) -> bool {
@@ -206,8 +215,8 @@ impl Archive {
     }
 
     /// Marks the first entry of a corrupt region as lost, and returns a description of that entry. Returns `None` if
-    /// the entry's header is also corrupt. Also returns `None` for a membership change, because nodes must never skip
-    /// those.
+    /// the entry's header is also corrupt. Also returns `None` for a membership change and for a corrupt directory of
+    /// runs, because nodes must never skip those.
     fn mark_lost(&self, disk: &mut Directory, corruption: &Corruption) -> io::Result<Option<Corruption>> {
         let Some(segment) = self.segments.iter().find(|segment| segment.name.number == corruption.segment) else {
             return Ok(None);
@@ -221,6 +230,13 @@ impl Archive {
         // The failed repair may have restored this entry before it reached one that is unavailable.
         if end > disk.length(file)? || Scan::new(disk, file, salt, position).next()?.is_some() {
             return Ok(None);
+        }
+        if head.kind == Kind::Runs {
+            let mut payload = vec![0; head.payload_bytes as usize];
+            disk.read(file, position + HEAD_BYTES as u64, &mut payload)?;
+            if directory(&payload).is_none() {
+                return Ok(None);
+            }
         }
         if head.kind == Kind::Position {
             // A position has no checksum of its own. Make it undecodable, so that the previous one stays in effect.

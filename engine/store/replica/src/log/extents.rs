@@ -1,4 +1,4 @@
-//! The ranges of the log files that other threads may read.
+//! The ranges of the log files that other threads may check or copy.
 
 use std::sync::Arc;
 
@@ -43,22 +43,11 @@ impl Segment {
 }
 
 impl Log {
-    /// Returns a counter that changes whenever a segment is created, truncated or deleted, or the log is reopened.
-    pub fn changes(&self) -> u64 {
-        self.changes
-    }
-
     /// Returns the segments that contain applied entries, oldest first. `applied` is the tip after the last applied
     /// entry.
     pub fn extents(&self, applied: &Tip) -> Vec<Extent<'_>> {
         let with_applied = self.segments.iter().take_while(|segment| segment.name.base_index <= applied.index);
         with_applied.map(|segment| self.extent(segment, applied)).collect()
-    }
-
-    /// Returns the newest segment that contains applied entries.
-    pub fn last_extent(&self, applied: &Tip) -> Option<Extent<'_>> {
-        let last = self.segments.iter().rev().find(|segment| segment.name.base_index <= applied.index);
-        last.map(|segment| self.extent(segment, applied))
     }
 
     fn extent<'l>(&'l self, segment: &'l Segment, applied: &Tip) -> Extent<'l> {

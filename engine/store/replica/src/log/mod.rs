@@ -24,15 +24,16 @@ pub use plan::Job;
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use fastrand::Rng;
 
-use crate::Directory;
 use crate::format::{
     CATCHING_UP_FILE, Entry, HEADER_BYTES, Identity, Index, SYNCED_FILE, SegmentHeader, SegmentName, Stamp, State,
     Synced, Tip, Vote, encode_entry, entry_bytes, epoch_of,
 };
 use crate::safeguard::{Safeguard, is_enabled};
+use crate::{Directory, StreamQueue};
 use checkpoints::PendingCheckpoint;
 use plan::Plan;
 use segment::Segment;
@@ -43,7 +44,7 @@ const SEGMENT_SPAN_MIN_NS: u64 = 250_000_000;
 /// Maximum interval between timestamps in an idle log. It bounds the idle time that a leader change forgets.
 const TIMESTAMP_INTERVAL_NS: u64 = 600_000_000_000;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct LogOptions {
     /// Maximum segment size, in bytes. An entry larger than this gets its own segment.
     pub segment_bytes: u64,
@@ -54,10 +55,12 @@ pub struct LogOptions {
     pub window_ns: u64,
     /// Bytes of applied entries kept in memory for followers that are slightly behind.
     pub tail_bytes: usize,
+    /// The streams that must have synced a segment's events before it is deleted.
+    pub streams: Option<Arc<StreamQueue>>,
 }
 
-/// Limits above which the oldest segments are deleted. The last segment, and any with entries inside the deduplication
-/// window, are always kept.
+/// Limits above which the oldest segments are deleted. The last segment, any with entries inside the deduplication
+/// window, and any with events that the streams have not synced are always kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
     pub bytes: u64,
@@ -119,8 +122,6 @@ pub struct Log {
     next_job: u64,
     /// The last index that will be durable once all jobs issued so far have completed.
     synced: u64,
-    /// Incremented whenever the list of segments changes.
-    changes: u64,
 }
 
 impl Log {
@@ -270,7 +271,6 @@ impl Log {
         let preallocate_bytes = self.options.segment_bytes.max((HEADER_BYTES + first_bytes) as u64);
         self.plan.begin_segment(segment.file.clone(), preallocate_bytes, header.encode());
         self.segments.push_back(segment);
-        self.changes += 1;
         self.is_open = true;
     }
 
@@ -290,7 +290,6 @@ impl Log {
         }
         while self.terms.pop_back_if(|(first, _)| *first >= index).is_some() {}
         self.synced = self.synced.min(index - 1);
-        self.changes += 1;
         // Overwriting the old entries would splice two histories if only some of the new entries reached the disk.
         self.is_open = !is_enabled(Safeguard::CutBeginsSegment) && !self.segments.is_empty();
     }
@@ -310,7 +309,6 @@ impl Log {
         self.plan.main.write_file(&Index::file(self.base_number), index.encode());
         self.plan.main.sync_names();
         (self.is_open, self.indexed, self.synced) = (false, 0, state.tip.index);
-        self.changes += 1;
         self.checkpoint = PendingCheckpoint::default();
         self.terms.clear();
         self.tail.clear();
@@ -371,10 +369,12 @@ impl Log {
             if !is_due || !is_older(self.options.window_ns) && is_enabled(Safeguard::WindowIsKept) {
                 return;
             }
+            if !self.segments[0].index.as_ref().is_some_and(|index| self.is_in_streams(&index.state)) {
+                return;
+            }
             let Some(oldest) = self.segments.pop_front_if(|_| self.indexed > 0) else { return };
             let Some(index) = oldest.index else { return };
             self.indexed -= 1;
-            self.changes += 1;
             bytes -= oldest.end;
             // Rewrite the index file: it becomes the node's only base state, and may never have reached the disk.
             self.plan.afterwards.write_file(&Index::file(oldest.name.number), index.encode());
@@ -386,6 +386,26 @@ impl Log {
             (self.base, self.base_number) = (index.state, oldest.name.number);
             self.forget_before_base();
         }
+    }
+
+    /// Returns whether the streams have synced all events up to `state`. Requests the sync if only that is missing.
+    fn is_in_streams(&self, state: &State) -> bool {
+        let (Some(streams), ends) = (&self.options.streams, state.stream_ends()) else { return true };
+        let is_synced = streams.has_reached(&ends, |stream| stream.synced);
+        let is_written = streams.has_reached(&ends, |stream| stream.written);
+        if !is_enabled(Safeguard::CutsFollowStreams) {
+            return is_written;
+        }
+        if is_written && !is_synced {
+            streams.request_sync();
+        }
+        is_synced
+    }
+
+    /// Returns the newest state at the end of a segment for which `is_wanted` holds, or else the base.
+    pub fn last_state_where(&self, is_wanted: impl Fn(&State) -> bool) -> &State {
+        let states = self.segments.iter().take(self.indexed).filter_map(|segment| segment.index.as_ref());
+        states.map(|index| &index.state).rfind(|state| is_wanted(state)).unwrap_or(&self.base)
     }
 
     fn forget_before_base(&mut self) {

@@ -179,7 +179,6 @@ impl Log {
             plan: Plan::default(),
             next_job: 1,
             synced: survey.synced,
-            changes: Rng::with_seed(seed).u64(..u64::MAX / 2),
         })
     }
 

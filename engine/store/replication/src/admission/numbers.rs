@@ -1,5 +1,7 @@
 //! Derives the keys under which the leader claims events, and follows their numbers if gaps are tracked.
 
+use eventstream_cluster::admission::Stage;
+use eventstream_cluster::payload_digest;
 use eventstream_core::acks::AckStatus;
 use eventstream_core::dedup::{Arrival, IdKey};
 use eventstream_core::frame::FrameView;
@@ -17,7 +19,7 @@ impl Admission {
         let events = forwarded.events.clone();
         let waited_ns = forwarded.arrival.at.elapsed().as_nanos() as u64;
         let time_ms = (self.now.saturating_sub(waited_ns) / 1_000_000) as u32;
-        for event in 0..batch.frames.len() {
+        for event in Vec::from_iter(batch.progress.at(Stage::Unclaimed)) {
             let view = FrameView::new(body_of(&events, &batch.frames[event]), batch.frames[event].shape);
             let (Some(id), source) = (view.id(), batch.sources.get(event)) else { continue };
             let key = self.spec.scope.key(id, source.user, view.topic_bytes());
@@ -35,7 +37,7 @@ impl Admission {
 
     /// Follows an event's number. Returns the key to claim, or `None` for a late copy.
     fn follow(&mut self, key: IdKey, event: FrameView<'_>, source: EventSource, time_ms: u32) -> Option<IdKey> {
-        let (ids, payload) = (&self.spec.ids, event.payload());
+        let (ids, payload) = (&self.spec.ids, &payload_digest(event.payload()));
         let with_payload = key.with_payload(payload);
         // Only the node that receives all of a counter's events knows its gaps.
         if source.has_unreplicated {

@@ -9,16 +9,17 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use eventstream_client::{Omission, SearchEnd};
 use eventstream_core::runtime::clock::unix_now;
-use eventstream_storage::log::{Query, ReplicatedView, View, survey_replicated};
-use eventstream_storage::{TopicFilter, checked_line, disk};
+use eventstream_storage::log::{Query, View};
+use eventstream_storage::replicated::newest_plain_record_ns;
+use eventstream_storage::{TopicFilter, checked_line};
 use serde::{Deserialize, Serialize};
 
-use super::{Catalog, Stream, is_wanted, omission};
+use super::{Catalog, is_wanted, omission};
 use crate::sources::Kind;
 use crate::time;
 
@@ -100,31 +101,9 @@ fn last_write_ns(view: &Arc<View>) -> Option<u64> {
     let mut search = view.search(Query { newest_first: true, ..Query::default() });
     while search.record_count() == 0 && matches!(search.advance(), Ok(Some(_))) {}
     let newest_ns = search.records().map(|record| record.time_ns).max();
-    newest_ns.or_else(|| Some(view.segments().first()?.header.created_ns))
-}
-
-/// The same for the replicated stream, whose view is empty until the node has started.
-fn last_modified_ns(view: &View) -> Option<u64> {
-    let files = std::fs::read_dir(&view.directory).ok()?.flatten();
-    let segments = files.filter(|file| file.path().extension().is_some_and(|extension| extension == "segment"));
-    let newest = segments.filter_map(|file| file.metadata().ok()?.modified().ok()).max()?;
-    Some(newest.duration_since(UNIX_EPOCH).ok()?.as_nanos() as u64)
-}
-
-/// The same after a restore, which changes the times of the files. This is slower, because it reads the log.
-fn last_restored_ns(View { directory, stream, .. }: &View) -> Option<u64> {
-    let (archive, disk) = (survey_replicated(directory).ok()?, disk::for_process().ok()?);
-    last_write_ns(&ReplicatedView::of_extents(disk, directory.clone(), stream, &archive.extents()))
-}
-
-impl Stream {
-    fn last_write_ns(&self, cause: Interruption) -> Option<u64> {
-        match (&self.is_current, cause) {
-            (Some(_), Interruption::Crash) => last_modified_ns(&self.view),
-            (Some(_), _) => last_restored_ns(&self.view),
-            (None, _) => last_write_ns(&self.view),
-        }
-    }
+    // A replicated stream is empty before its upgrade from 0.6.0.
+    let logged_ns = || view.copy().and_then(|_| newest_plain_record_ns(view));
+    newest_ns.or_else(logged_ns).or_else(|| Some(view.segments().first()?.header.created_ns))
 }
 
 /// Adds a gap, or extends one that it overlaps. Inputs can share a topic, and an engine can crash repeatedly.
@@ -190,13 +169,13 @@ impl Catalog {
 
     /// Returns the time of this engine's last write before a crash.
     pub(crate) fn last_write_ns(&self) -> Option<u64> {
-        self.streams.iter().filter_map(|stream| stream.last_write_ns(Interruption::Crash)).max()
+        self.streams.iter().filter_map(|stream| last_write_ns(&stream.view)).max()
     }
 
     /// Records the gaps from this engine's last write until now, or from the start of an input's lost wait.
     pub(crate) fn add_gaps(&self, cause: Interruption, lost_waits: &BTreeMap<String, u64>) {
         let (now_ns, mut gaps) = (unix_now(), self.gaps.load().to_vec());
-        let written_ns = LazyCell::new(|| Vec::from_iter(self.streams.iter().map(|it| it.last_write_ns(cause))));
+        let written_ns = LazyCell::new(|| Vec::from_iter(self.streams.iter().map(|it| last_write_ns(&it.view))));
         let stopped_ns = |topic: &str| {
             if let Interruption::Stop(time_ns) = cause {
                 return time_ns;

@@ -10,7 +10,8 @@ use super::super::directory::DataDirectory;
 use super::super::disk::DiskFile as _;
 use super::super::error::StorageError;
 use super::super::format::{Form, HEADER_BYTES, SegmentHeader, SegmentName};
-use super::super::log::{survey_replicated, trailer};
+use super::super::log::trailer;
+use super::super::replicated::survey_raft_log;
 use super::super::version;
 use super::{CLUSTER, read_if_present};
 
@@ -90,7 +91,7 @@ impl Manifest {
     /// Returns the last replicated segment if its entries end too early. By itself, that looks like a torn write.
     fn lost_replicated_tail(&self, backup: &Path) -> Option<&String> {
         let (name, listed) = self.segments.iter().rfind(|(name, _)| name.starts_with(CLUSTER))?;
-        let archive = survey_replicated(&Some(backup.join(CLUSTER)).filter(|path| path.is_dir())?).ok()?;
+        let archive = survey_raft_log(&Some(backup.join(CLUSTER)).filter(|path| path.is_dir())?).ok()?;
         let end = archive.extents().last().map(|last| (format!("{CLUSTER}/{}", last.file), last.end));
         (end < Some((name.clone(), listed.bytes))).then_some(name)
     }

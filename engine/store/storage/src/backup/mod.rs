@@ -33,20 +33,18 @@ use super::error::{StorageError, if_present, read_if_present};
 use super::format::{Kind, LetterQueue};
 use super::inventory::{AcceptedOffsets, forget_file, listed_streams, lost_directories};
 use super::log::{Findings, Item, Survey, Trust, View};
+use super::replicated::{RAFT_DIRECTORY as CLUSTER, relative_path};
 pub use manifest::{RUN_ID, check_manifest, known_differences};
 pub(crate) use runs::source_identity;
 use small_files::SmallFiles;
 use stream::{StreamCopy, open_segment};
 use target::{SourceFile, Target};
 
-/// Name of the replicated log's directory within the data directory.
-const CLUSTER: &str = "cluster";
-
 const LOST: &str = "it is missing from the source, but has not expired; the backup keeps its earlier copy";
 const LOST_IN_BOTH: &str = "it is missing from both the source and the backup, and is no longer listed";
 const OVERTAKEN: &str = "retention deleted all segments before they could be copied; raise the retention limit";
 
-/// Maximum number of attempts to capture both dead letter queues consistently.
+/// Maximum number of attempts to capture both dead letter queues, or the streams and the raft log, consistently.
 const CAPTURE_ATTEMPTS: usize = 6;
 
 /// The result of a backup.
@@ -136,12 +134,21 @@ impl Run<'_, '_> {
                 streams.push(StreamCopy::load_verified(directory, target)?);
             }
         }
-        for stream in streams.iter_mut().filter(|stream| stream.directory.starts_with("log/")) {
-            let (view, _) = survey(disk, &source.path().join(&stream.directory))?;
-            stream.update(&view, view.segments().iter().map(|segment| open_segment(&view, segment)), target)?;
+        for attempt in 1.. {
+            for stream in streams.iter_mut().filter(|stream| stream.directory.starts_with("log/")) {
+                let (view, _) = survey(disk, &source.path().join(&stream.directory))?;
+                stream.update(&view, view.segments().iter().map(|segment| open_segment(&view, segment)), target)?;
+            }
+            runs::copy(source.path(), target)?;
+            replicated::copy(source, target)?;
+            // The raft log may have been cut while the streams were copied.
+            if replicated::continues_streams(target)? {
+                break;
+            } else if attempt == CAPTURE_ATTEMPTS {
+                target.report(CLUSTER, "the node's streams are behind its raft log; try again once it has caught up");
+                break;
+            }
         }
-        runs::copy(source.path(), target)?;
-        replicated::copy(source, target)?;
         for CapturedQueue { view, files } in letters {
             if let Some(stream) = streams.iter_mut().find(|stream| view.directory.ends_with(&stream.directory)) {
                 stream.update(&view, files.into_iter().map(Ok), target)?;
@@ -165,7 +172,7 @@ impl Run<'_, '_> {
         Ok(needed_bytes <= usable_bytes)
     }
 
-    /// Deletes the expired segments of the replicated stream, and of the streams in the directory `parent`.
+    /// Deletes the expired segments of the raft log, and of the streams in the directory `parent`.
     fn remove_expired(&mut self, parent: &str) -> Result<(), StorageError> {
         for stream in self.streams.iter_mut().filter(|stream| stream.directory.starts_with(parent)) {
             let (view, _) = survey(self.disk, &self.source.path().join(&stream.directory))?;
@@ -208,6 +215,7 @@ impl Run<'_, '_> {
 pub(crate) fn stream_directories(directory: &DataDirectory) -> Result<Vec<String>, StorageError> {
     let queues = LetterQueue::ALL.into_iter().filter(|queue| directory.letters(*queue).is_dir());
     let streams = directory.streams()?.into_iter().map(|stream| format!("log/{stream}"));
+    let streams = streams.chain(directory.replicated_streams()?.into_iter().map(|key| relative_path(&key)));
     Ok(streams.chain(queues.map(|queue| format!("dlq/{}", queue.as_str()))).collect())
 }
 

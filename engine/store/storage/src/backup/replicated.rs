@@ -1,4 +1,4 @@
-//! Copies a cluster node's log.
+//! Copies a cluster node's raft log, which has its state and the events that its streams have yet to store.
 //!
 //! Entries are never overwritten, so the part of a segment that a survey has found can be copied at any later time. The
 //! copy is marked as having lost entries. It therefore cannot vote until `cluster recover` has made it a new cluster.
@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use eventstream_core::log_options::MIGRATION_FILE;
 use eventstream_replica::Directory;
 use eventstream_replica::format::{
     CATCHING_UP_FILE, IDENTITY_FILE, Identity, Index, SegmentName, VOTE_COPY_POSITIONS, VOTE_FILE, Vote,
@@ -17,7 +18,7 @@ use eventstream_replica::{Log, LogOptions, OpenError, Retention};
 
 use super::super::directory::DataDirectory;
 use super::super::error::StorageError;
-use super::super::log::survey_replicated;
+use super::super::replicated::survey_raft_log;
 use super::manifest::Extent;
 use super::target::{CHUNK_BYTES, SourceFile, Target};
 use super::{CLUSTER, LOST, read_if_present};
@@ -81,16 +82,16 @@ impl SourceLog {
         // Read the index files first, so that none describes more than the segments contain.
         let mut small_files = BTreeMap::from([IDENTITY_FILE, VOTE_FILE].map(|file| (file.to_owned(), Vec::new())));
         for file in target.disk.list(&path).map_err(StorageError::at(&path, "list"))? {
-            if Index::number_of_file(&file).is_some() || small_files.contains_key(&file) {
+            if Index::number_of_file(&file).is_some() || small_files.contains_key(&file) || file == MIGRATION_FILE {
                 small_files.extend(read_if_present(&path.join(&file))?.map(|bytes| (file, bytes)));
             }
         }
-        let archive = survey_replicated(&path)?;
+        let archive = survey_raft_log(&path)?;
         let identity = std::fs::read(copy.join(IDENTITY_FILE)).ok().and_then(|bytes| Identity::decode(&bytes));
         let is_other = identity.is_some_and(|old| Some(old) != Identity::decode(&small_files[IDENTITY_FILE]))
             && !target.shares_a_segment(data_directory, &[CLUSTER.to_owned()]);
         let last = archive.tip().map_or(archive.committed, |tip| tip.index);
-        if is_other || copy.exists() && survey_replicated(&copy).is_ok_and(|old| old.committed > last) {
+        if is_other || copy.exists() && survey_raft_log(&copy).is_ok_and(|old| old.committed > last) {
             let why = "the backup has entries that this node has lost or replaced; keep that backup, and wait until \
                        the node has caught up, or use a new directory";
             return Err(StorageError::invalid(&path, "back up", why));
@@ -204,8 +205,18 @@ impl SourceLog {
     }
 }
 
+/// Returns whether the backup's streams have all events before its raft log. Before the upgrade, they need none.
+pub(super) fn continues_streams(target: &Target) -> Result<bool, StorageError> {
+    let raft_log = Some(target.path(CLUSTER)).filter(|path| path.is_dir());
+    let Some(Archive { base, .. }) = raft_log.and_then(|path| survey_raft_log(&path).ok()) else { return Ok(true) };
+    let stored = target.directory.replicated_ends(target.disk)?;
+    let has = |(stream, end): (&String, &u64)| stored.get(stream).is_none_or(|stored| stored >= end);
+    Ok(base.stream_ends().iter().all(has))
+}
+
 fn is_intact(file: &str, bytes: &[u8]) -> bool {
     match file {
+        MIGRATION_FILE => true,
         IDENTITY_FILE => Identity::decode(bytes).is_some(),
         VOTE_FILE => VOTE_COPY_POSITIONS.iter().all(|at| bytes.get(*at as usize..).and_then(Vote::decode).is_some()),
         _ => Index::decode(bytes).is_some(),
@@ -230,14 +241,14 @@ fn verify(target: &mut Target) -> Result<(), StorageError> {
     let path = target.path(CLUSTER);
     let mut disk = Directory::new(&path).map_err(StorageError::at(&path, "open"))?;
     // Trimming without limits opens the log, and deletes nothing.
-    let options = LogOptions { segment_bytes: u64::MAX, retention_bytes: u64::MAX, window_ns: 0, tail_bytes: 0 };
+    let options = LogOptions { segment_bytes: u64::MAX, retention_bytes: u64::MAX, ..LogOptions::default() };
     match Log::trim(&mut disk, options, Retention { bytes: u64::MAX, age_ns: None }, 0) {
         Ok(_) => {}
         // The intact entries and the other streams are still worth having.
         Err(error @ OpenError::Corrupt(_)) => target.report(CLUSTER, error.to_string()),
         Err(error) => return Err(StorageError::invalid(&path, "verify", error.to_string())),
     }
-    let found = survey_replicated(&path)?.check(&disk, 0..=u64::MAX, |_, _| true);
+    let found = survey_raft_log(&path)?.check(&disk, 0..=u64::MAX, |_, _| true);
     for corruption in found.map_err(StorageError::at(&path, "read"))?.iter().filter(|found| !found.is_lost) {
         target.report(&name_of(&corruption.file), corruption.to_string());
     }

@@ -341,7 +341,7 @@ impl<'a> RecordView<'a> {
     /// Decodes a record that has already been verified. Inlined so that the caller pays only for the fields that it
     /// reads.
     #[inline(always)]
-    pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
+    pub fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (offset, rest) = bytes.get(PREFIX_BYTES..)?.split_first_chunk()?;
         let (time, rest) = rest.split_first_chunk()?;
         let (epoch, rest) = rest.split_first_chunk()?;

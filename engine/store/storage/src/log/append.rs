@@ -46,7 +46,7 @@ impl EventLog {
         if bytes > self.largest() {
             return Err(Refused::TooLarge);
         }
-        let (offset, epoch, salt) = (self.next_offset, self.view.epoch, self.salt);
+        let (offset, epoch, salt) = (self.next_offset, self.epoch(), self.salt);
         let mut range = Some(RecordRange { bytes, records: 1, time_ns: record.time_ns });
         let appended = self.pending.append(bytes, |out| encode(out, record, offset, epoch, salt), |_| range.take());
         appended.ok_or(Refused::Full)?;

@@ -72,23 +72,28 @@ impl View {
         let compressed = self.disk.open_to_read(&path).and_then(|source| {
             let mut output = Output::create(self, stop)?;
             let index = write_compressed(&*source, segment, buffers, &mut output)?;
-            // Declared last, so that it is released before the source is closed. Freeing the source's space is slow.
-            let _names = self.lock_names(stop)?;
-            // Retention removes a segment from the list first, and then deletes its file while holding the lock.
-            self.has(segment).then_some(()).ok_or(ErrorKind::NotFound)?;
-            self.disk.rename(&self.directory.join(REPLACEMENT), &path)?;
             let bytes = index.end;
-            self.count_saved(segment.end().saturating_sub(bytes));
-            self.replace_later(segment, index);
-            // Until the rename is durable, a crash can bring back the plain segment, which needs its index file.
-            self.disk.sync_directory(&self.directory)?;
-            let _ = self.disk.remove(&self.directory.join(segment.header.name.index_file()));
-            Ok(bytes)
+            // This comes before the source is closed, because freeing its space is slow.
+            self.adopt_output(segment, index, stop).map(|()| bytes)
         });
         match compressed {
             Err(error) if self.has(segment) => Err(StorageError::new(&path, "compress", error)),
             compressed => Ok(compressed.ok()),
         }
+    }
+
+    /// Puts the finished [`Output`] in the place of a segment. Fails with `NotFound` if retention has deleted that.
+    pub(super) fn adopt_output(&self, segment: &Segment, index: Index, stop: &AtomicBool) -> io::Result<()> {
+        let _names = self.lock_names(stop)?;
+        // Retention removes a segment from the list first, and then deletes its file while holding the lock.
+        self.has(segment).then_some(()).ok_or(ErrorKind::NotFound)?;
+        self.disk.rename(&self.directory.join(REPLACEMENT), &self.directory.join(segment.file()))?;
+        self.count_saved(segment.end().saturating_sub(index.end));
+        self.replace_later(segment, index);
+        // Until the rename is durable, a crash can bring back the plain segment, which needs its index file.
+        self.disk.sync_directory(&self.directory)?;
+        let _ = self.disk.remove(&self.directory.join(segment.header.name.index_file()));
+        Ok(())
     }
 
     /// Locks the stream's file names for a background thread. Fails if `stop` is set.
@@ -120,7 +125,7 @@ fn write_compressed(
     out.write(&header.encode_as(Form::Compressed, SegmentHeader::allows_users(&source_header)))?;
     // After a failure, they may hold part of a block, so only a success returns them.
     let CompressionBuffers { merger, mut job } = std::mem::take(buffers);
-    let mut blocks = BlockWriter { segment, out, pool: Pool::new(merger), table: Vec::new(), summary: None };
+    let mut blocks = BlockWriter::new(segment, out, merger);
     blocks.pool.start_threads("compress", blocks.out.view.compression_threads());
     let mut window = Window::default();
     let (mut position, mut offset) = (HEADER_BYTES as u64, segment.base_offset());
@@ -132,8 +137,8 @@ fn write_compressed(
                 (bytes, offset + 1)
             }
             Step::Block { bytes, next_offset } => {
-                let (header, body) = BlockHeader::split(window.peek(position, bytes), salt).ok_or_else(corrupt)?;
-                job.add_block(header, body);
+                let block = window.peek(position, bytes);
+                job.add_block(BlockHeader::decode(block, BLOCK_MAGIC, salt).ok_or_else(corrupt)?, block);
                 if blocks.pool.thread_count() == 0 {
                     // One block at a time stays in the CPU's cache, and reuses the memory of the previous one.
                     blocks.pool.local.add_sources(&mut job);
@@ -157,7 +162,7 @@ fn write_compressed(
 }
 
 /// Appends the blocks of finished jobs to a compressed segment.
-struct BlockWriter<'a, 'd> {
+pub(super) struct BlockWriter<'a, 'd> {
     segment: &'a Segment,
     out: &'a mut Output<'d>,
     pool: Pool<Merger>,
@@ -165,9 +170,13 @@ struct BlockWriter<'a, 'd> {
     summary: Option<BlockHeader>,
 }
 
-impl BlockWriter<'_, '_> {
+impl<'a, 'd> BlockWriter<'a, 'd> {
+    pub fn new(segment: &'a Segment, out: &'a mut Output<'d>, merger: Merger) -> Self {
+        Self { segment, out, pool: Pool::new(merger), table: Vec::new(), summary: None }
+    }
+
     /// Returns the next job.
-    fn submit(&mut self, job: MergeJob) -> io::Result<MergeJob> {
+    pub fn submit(&mut self, job: MergeJob) -> io::Result<MergeJob> {
         self.pool.submit(job);
         let written = if self.pool.is_full() { self.write_next()? } else { None };
         Ok(written.map(MergeJob::recycled).unwrap_or_default())
@@ -194,7 +203,7 @@ impl BlockWriter<'_, '_> {
         Ok(())
     }
 
-    fn finish(&mut self) -> io::Result<Index> {
+    pub fn finish(&mut self) -> io::Result<Index> {
         while self.write_next()?.is_some() {}
         let trailer = self.summary.ok_or_else(|| invalid("it has no records".to_owned()))?.with_body(&self.table);
         self.table.extend(trailer.encode(TRAILER_MAGIC, self.segment.header.name.salt));
@@ -205,7 +214,7 @@ impl BlockWriter<'_, '_> {
 }
 
 /// The temporary file that will replace a segment. It is deleted when dropped.
-struct Output<'d> {
+pub(super) struct Output<'d> {
     view: &'d View,
     stop: &'d AtomicBool,
     file: Box<dyn DiskFile>,
@@ -214,14 +223,14 @@ struct Output<'d> {
 }
 
 impl<'d> Output<'d> {
-    fn create(view: &'d View, stop: &'d AtomicBool) -> io::Result<Self> {
+    pub fn create(view: &'d View, stop: &'d AtomicBool) -> io::Result<Self> {
         let (path, _names) = (view.directory.join(REPLACEMENT), view.lock_names(stop)?);
         let _ = view.disk.remove(&path);
         Ok(Self { view, stop, file: view.disk.create(&path)?, length: 0, synced: 0 })
     }
 
     /// Appends to the file. Fails rather than take more than half of the free space, which the log itself may need.
-    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let free_bytes = self.view.disk.free_bytes(&self.view.directory);
         if free_bytes.is_some_and(|free| free < self.length + 2 * bytes.len() as u64) {
             return Err(io::Error::new(ErrorKind::StorageFull, "the disk has too little free space for the new copy"));

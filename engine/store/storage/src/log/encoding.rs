@@ -71,7 +71,7 @@ impl Encoding {
 }
 
 #[derive(Default)]
-struct Job {
+pub(super) struct Job {
     records: Run,
     has_rows: bool,
     /// False while the disk is behind.
@@ -85,7 +85,7 @@ struct Job {
     error: Option<io::Error>,
 }
 
-struct Encoder {
+pub(super) struct Encoder {
     view: Arc<View>,
     salt: u32,
     buffer_bytes: usize,
@@ -176,7 +176,7 @@ impl EventLog {
         written
     }
 
-    fn pool(&mut self) -> &mut Pool<Encoder> {
+    pub(super) fn pool(&mut self) -> &mut Pool<Encoder> {
         self.encoding.pool.get_or_insert_with(|| {
             let (view, salt, buffer_bytes) = (self.view.clone(), self.salt, self.options.buffer_bytes);
             Pool::new(Encoder { view, salt, buffer_bytes, encoder: None, printer: FramePrinter::default() })
@@ -229,7 +229,7 @@ impl EventLog {
                 self.roll()?;
             }
             if self.active.is_none() {
-                self.begin_segment()?;
+                self.begin_segment(None)?;
             }
             let Some(active) = &mut self.active else { return Ok(false) };
             active.append(block, &self.files.directory)?;

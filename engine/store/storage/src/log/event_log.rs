@@ -18,6 +18,7 @@ use super::index::Index;
 use super::pending::Pending;
 use super::presence::CreatedFile;
 use super::recovery::PendingEpoch;
+use super::repair::CopyState;
 use super::retention::SegmentDates;
 use super::survey::{Findings, Survey};
 use super::syncer::Syncer;
@@ -68,7 +69,7 @@ pub struct EventLog {
     pub(super) has_users: bool,
     pub(super) active: Option<Active>,
     pub(super) salt: u32,
-    next_number: u64,
+    pub(super) next_number: u64,
     pub(super) next_offset: u64,
     /// Offset of the first record that is unwritten or must be rewritten.
     pub(super) written_offset: u64,
@@ -104,6 +105,8 @@ pub(super) struct Active {
     pub(super) plain_bytes: u64,
     /// The state of `index` at the last durable record. The segment is rolled back to it if it is abandoned.
     pub(super) confirmed: Confirmed,
+    /// The same at the last sync of a [copy](super::copying), whose readers do not wait for one.
+    pub(super) synced: Confirmed,
     /// The times of the first and the latest write.
     pub(super) write_times: Option<(Nanos, Nanos)>,
     /// Whether the segment's format can have records with a user.
@@ -141,9 +144,12 @@ impl EventLog {
         directory: &Path,
         options: LogOptions,
     ) -> Result<(Self, Recovery), StorageError> {
-        let survey = Survey::with_catalog(&*disk, directory, &options.stream, false)?;
+        let mut survey = Survey::with_catalog(&*disk, directory, &options.stream, false)?;
+        if options.is_copy {
+            survey.end_copy();
+        }
         let clean = survey.ended_cleanly() && !options.after_crash;
-        let epoch = survey.epoch().map_or(1, |last| last + u32::from(!clean));
+        let epoch = survey.epoch().map_or(1, |last| last + u32::from(!clean && !options.is_copy));
         let (next_offset, next_number) = (survey.next_offset(), survey.bounds.number + 1);
         let files = Files::new(disk.clone(), directory, &options, &survey.listing);
         let pending_epoch = (!clean).then(|| PendingEpoch::of(&survey));
@@ -199,7 +205,11 @@ impl EventLog {
     }
 
     pub fn epoch(&self) -> u32 {
-        self.view.epoch
+        self.view.last_epoch()
+    }
+
+    pub(crate) fn copy_state(&self) -> Option<&CopyState> {
+        self.view.copy()
     }
 
     /// Returns whether records are synced before they become visible to readers.
@@ -273,7 +283,7 @@ impl EventLog {
         self.write_blocks(now)?;
         while self.pending.has_unwritten() {
             if self.active.is_none() {
-                self.begin_segment()?;
+                self.begin_segment(None)?;
             }
             let Some(active) = &self.active else { break };
             let mut room = self.options.segment_bytes.saturating_sub(active.index.end);
@@ -326,12 +336,14 @@ impl EventLog {
         Ok(bytes)
     }
 
-    pub(super) fn begin_segment(&mut self) -> Result<(), StorageError> {
+    /// `first_ns` is the time of the segment's first record, if that is not the first unwritten one.
+    pub(super) fn begin_segment(&mut self, first_ns: Option<u64>) -> Result<(), StorageError> {
         let name = SegmentName { number: self.next_number, base_offset: self.written_offset, salt: self.salt };
         self.next_number += 1;
-        let created_ns = self.pending.unwritten_time_ns().unwrap_or_else(eventstream_core::clock::unix_now);
+        let created_ns =
+            first_ns.or(self.pending.unwritten_time_ns()).unwrap_or_else(eventstream_core::clock::unix_now);
         let stream = self.options.stream.clone();
-        let header = SegmentHeader { name, epoch: self.view.epoch, created_ns, stream };
+        let header = SegmentHeader { name, epoch: self.epoch(), created_ns, stream };
         self.restore_directory()?;
         let allows_users = self.has_users;
         let file = Arc::from(self.files.begin(&name, &self.encoding.encode_header(&header, allows_users))?);
@@ -343,15 +355,26 @@ impl EventLog {
         segments.push(segment.clone());
         self.view.replace_segments(segments);
         let (confirmed, plain_bytes) = (Confirmed::of(&index), HEADER_BYTES as u64);
-        self.active =
-            Some(Active { file, created, segment, index, plain_bytes, confirmed, write_times: None, allows_users });
+        self.active = Some(Active {
+            file,
+            created,
+            segment,
+            index,
+            plain_bytes,
+            confirmed,
+            synced: confirmed,
+            write_times: None,
+            allows_users,
+        });
         self.counts.segments_begun += 1;
         Ok(())
     }
 
     /// Closes the active segment. Its records are then durable, unless the policy is `never`.
     pub(super) fn roll(&mut self) -> Result<(), StorageError> {
-        if self.options.fsync != Fsync::Never {
+        if self.options.is_copy {
+            self.sync_copy()?;
+        } else if self.is_synced() {
             self.sync_all()?;
         }
         let is_present = self.check_presence().is_ok();
@@ -366,7 +389,7 @@ impl EventLog {
         }
         // Release the unused preallocated space. A failure only wastes space.
         let _ = file.truncate(index.end);
-        if self.options.fsync != Fsync::Never {
+        if self.is_synced() || self.options.is_copy {
             // If this fails, the next startup scans the whole segment instead.
             let _ = self.files.write_index(&index);
         }
@@ -377,12 +400,16 @@ impl EventLog {
     /// Abandons the active segment, ending it at its last durable record. Later records will be written to a new
     /// segment. The file is never synced again, because after a failed sync the kernel may mark pages as clean even
     /// though they never reached the disk.
-    pub(super) fn abandon_segment(&mut self, now: Nanos) {
+    pub(crate) fn abandon_segment(&mut self, now: Nanos) {
         // If the background sync also fails, the two errors count as one failure.
         let _ = self.await_sync();
         self.counts.failures += 1;
         self.pending.rewind();
-        self.written_offset = self.view.end_offset();
+        if self.options.is_copy {
+            self.rewind_copy();
+        } else {
+            self.written_offset = self.view.end_offset();
+        }
         self.view.written_offset.store(self.written_offset, Ordering::Relaxed);
         self.sync_due = None;
         let pause = (BACKOFF_FIRST << self.failures.saturating_sub(1).min(16)).min(BACKOFF_MAX);
@@ -394,7 +421,7 @@ impl EventLog {
         if confirmed.records == 0 {
             let segments = self.view.segments();
             let kept: Vec<_> = segments.iter().filter(|kept| !Arc::ptr_eq(kept, &segment)).cloned().collect();
-            if kept.last().is_some_and(|last| last.header.epoch < self.view.epoch) {
+            if kept.last().is_some_and(|last| last.header.epoch < self.epoch()) {
                 // This segment was the only evidence of the current epoch on disk.
                 self.pending_epoch.get_or_insert_default();
             }
@@ -411,7 +438,7 @@ impl EventLog {
         index.last_time_ns = confirmed.last_time_ns;
         index.contents = self.contents;
         // An index file would vouch for records that the segment may have lost.
-        if self.options.fsync != Fsync::Never && is_present {
+        if (self.is_synced() || self.options.is_copy) && is_present {
             let _ = self.files.write_index(&index);
         }
         segment.abandon(index);
@@ -440,7 +467,7 @@ impl EventLog {
         self.files.sync_directory()
     }
 
-    pub(super) fn roll_or_abandon(&mut self, now: Nanos) -> Result<(), StorageError> {
+    pub(crate) fn roll_or_abandon(&mut self, now: Nanos) -> Result<(), StorageError> {
         self.roll().inspect_err(|_| self.abandon_segment(now))
     }
 }

@@ -16,6 +16,8 @@ use crate::format::{
 /// The size of a job. It makes several blocks, because the last one is seldom full.
 const JOB_RECORDS: u64 = 4 * BLOCK_RECORDS_FULL;
 const JOB_BYTES: usize = 4 << 20;
+/// Size of a compressed body from which merging it with others gains little.
+const FINAL_BODY_BYTES: usize = 32 << 10;
 /// A filter takes at most this fraction of its body's size. If it would need more, it has more false positives.
 const FILTER_DIVISOR: usize = 4;
 
@@ -25,6 +27,8 @@ pub(super) type EncodedBlock = (BlockHeader, Vec<u8>);
 enum Source {
     Records(Records),
     Block(BlockHeader, Vec<u8>),
+    /// A large block that a cluster's leader has already given its final form.
+    Final(EncodedBlock),
 }
 
 /// Consecutive records, and the blocks that they have become.
@@ -79,11 +83,17 @@ impl MergeJob {
         (self.record_count, self.bytes) = (self.record_count + 1, self.bytes + record.len());
     }
 
-    /// Adds a block whose checksum has been verified.
-    pub fn add_block(&mut self, header: BlockHeader, body: &[u8]) {
-        let mut copy = take_cleared(&mut self.blocks.spare_source);
-        copy.extend_from_slice(body);
-        self.sources.push(Source::Block(header, copy));
+    /// Adds a whole block whose checksum has been verified.
+    pub fn add_block(&mut self, header: BlockHeader, block: &[u8]) {
+        let body = &block[BLOCK_HEADER_BYTES..][..header.body_bytes as usize];
+        let is_large = header.record_count() >= BLOCK_RECORDS_FULL / 2 || body.len() >= FINAL_BODY_BYTES;
+        if header.filter_bytes > 0 && is_large {
+            self.sources.push(Source::Final((header, block.to_vec())));
+        } else {
+            let mut copy = take_cleared(&mut self.blocks.spare_source);
+            copy.extend_from_slice(body);
+            self.sources.push(Source::Block(header, copy));
+        }
         (self.record_count, self.bytes) = (self.record_count + header.record_count(), self.bytes + body.len());
     }
 
@@ -149,6 +159,7 @@ impl Buffers {
     fn add(&mut self, source: Source, out: &mut Blocks) -> io::Result<()> {
         match source {
             Source::Records(records) => self.add_records(&records, out),
+            Source::Final(block) => self.finish(out).map(|()| out.finished.push(block)),
             Source::Block(header, body) if header.is_opaque => {
                 self.finish(out)?;
                 let bytes = out.start_block(&body);

@@ -43,6 +43,11 @@ impl EventLog {
         let (mut log, recovery) = Self::load(disk, directory, options)?;
         log.bounds.update(|bounds| bounds.is_former = false);
         log.files.prepare_first();
+        if log.options.is_copy {
+            // Any segment may get blocks and users, because no earlier release reads it.
+            log.pool();
+            log.has_users = true;
+        }
         match log.begin_epoch() {
             Err(error) if error.is_disk_full() => {
                 // Release the last segment's preallocated space. This also syncs the records that readers are about to
@@ -87,7 +92,7 @@ impl EventLog {
             return Ok(());
         }
         if self.active.is_none() {
-            self.begin_segment()?;
+            self.begin_segment(None)?;
         }
         self.cut_torn_tails()?;
         for index in self.unindexed() {

@@ -84,6 +84,10 @@ impl EventLog {
         Some(AgeClock::new(wall_ns, Some(time_ns.max(oldest_ns)), now))
     }
 
+    pub(crate) const fn yields_space(&self) -> bool {
+        self.options.yields_space
+    }
+
     /// Returns the age limit.
     pub(crate) fn age_ns(&self) -> Option<u64> {
         self.options.retention_age.map(|age| u64::try_from(age.as_nanos()).unwrap_or(u64::MAX))
@@ -198,7 +202,7 @@ impl EventLog {
         let segments = self.view.segments();
         let has_records = |segment: &Arc<Segment>| segment.index().is_some_and(|index| index.records > 0);
         if self.active.is_none() && segments.last().is_some_and(has_records) {
-            self.begin_segment()?;
+            self.begin_segment(None)?;
             self.roll_or_abandon(now)?;
         }
         Ok(())

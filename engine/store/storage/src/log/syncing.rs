@@ -158,7 +158,7 @@ impl EventLog {
         if let Some(active) = &mut self.active {
             active.segment.publish_step_back(active.index.step_back_ns);
             active.segment.publish(written.confirmed.end, written.confirmed.next_offset);
-            active.segment.publish_index(&active.index.entries, |entry| *entry);
+            active.segment.publish_index(&active.index.entries);
             active.confirmed = written.confirmed;
         }
         self.view.publish_end(written.confirmed.next_offset);

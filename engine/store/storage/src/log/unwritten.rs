@@ -6,7 +6,7 @@ use super::super::format::{Prefix, RecordView};
 use super::{EventLog, Item, Position, Start};
 
 /// Returns the bytes of each whole record in a buffer, without verifying it.
-pub(crate) fn encoded_records(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub fn encoded_records(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || bytes.split_off(..Prefix::parse(bytes)?.bytes))
 }
 

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use eventstream_replica::maintenance::Maintenance;
 
 use super::super::disk::{Disk, DiskFile};
 use super::super::format::{Form, HEADER_BYTES, SegmentHeader};
@@ -19,6 +18,7 @@ use super::expected::expected_start;
 use super::index::{Entry, Index, Wanted};
 use super::outline::Outline;
 use super::recent::RecentBlocks;
+use super::repair::CopyState;
 use super::survey::{Findings, Missing};
 pub(super) use crate::format::Position;
 use crate::log_readers::{Follower, LogReaders};
@@ -44,19 +44,6 @@ pub struct Segment {
     pub(super) is_listed: bool,
     /// Cloned by each reader that has the file open.
     pub(super) readers: Arc<()>,
-    /// Set only for segments of the replicated stream.
-    pub(super) entries: Option<Entries>,
-}
-
-/// Extra state for a segment of the replicated stream, which has a different file name and wraps its records in raft
-/// entries.
-#[derive(Clone, Debug)]
-pub(super) struct Entries {
-    pub file: Arc<str>,
-    /// Salt for the entry header checksums. The records themselves are not salted.
-    pub salt: u32,
-    /// Used to request repairs from other nodes. `None` if no cluster node is running.
-    pub maintenance: Option<Arc<Maintenance>>,
 }
 
 impl Segment {
@@ -71,12 +58,8 @@ impl Segment {
         Self { open_index, ..Self::begun(index.header.clone()) }
     }
 
-    pub(super) fn of_entries(header: SegmentHeader, entries: Entries) -> Self {
-        Self { entries: Some(entries), ..Self::begun(header) }
-    }
-
     pub(crate) fn file(&self) -> String {
-        self.entries.as_ref().map_or_else(|| self.header.name.segment_file(), |entries| entries.file.to_string())
+        self.header.name.segment_file()
     }
 
     pub(super) fn closed(index: Index) -> Self {
@@ -117,10 +100,10 @@ impl Segment {
 
     /// Publishes the index entries for all published records. Never blocks: if a reader holds the lock, the next call
     /// catches up.
-    pub(super) fn publish_index<T>(&self, all: &[T], entry: impl Fn(&T) -> Entry) {
+    pub(super) fn publish_index(&self, all: &[Entry]) {
         let Ok(mut shown) = self.open_index.try_lock() else { return };
         let (new, end) = (all.get(shown.len()..).unwrap_or_default(), self.end());
-        shown.extend(new.iter().map(entry).take_while(|entry| entry.position < end));
+        shown.extend(new.iter().take_while(|entry| entry.position < end));
     }
 
     /// Returns the byte position from which to scan for a record, and the offset of the record at that position.
@@ -152,11 +135,8 @@ impl Segment {
     /// Returns the form of `file`, which was just opened under this segment's name. A closed segment can be replaced at
     /// any time, even by another process.
     pub(crate) fn form_in(&self, file: &dyn DiskFile) -> std::io::Result<Form> {
-        match self.entries {
-            Some(_) => Ok(Form::Plain),
-            // A file with a corrupt header may have both records and blocks.
-            None => Ok(form_of(file)?.unwrap_or(if self.is_compressed() { Form::Compressed } else { Form::Mixed })),
-        }
+        // A file with a corrupt header may have both records and blocks.
+        Ok(form_of(file)?.unwrap_or(if self.is_compressed() { Form::Compressed } else { Form::Mixed }))
     }
 
     pub(crate) fn is_abandoned(&self) -> bool {
@@ -197,7 +177,7 @@ pub struct View {
     pub(crate) disk: Arc<dyn Disk>,
     pub directory: PathBuf,
     pub stream: String,
-    /// The stream's epoch when it was opened. Only the replicated stream's epoch can change later; see
+    /// The stream's epoch when it was opened. Only a replicated stream's epoch can change later; see
     /// [`View::last_epoch`].
     pub epoch: u32,
     last_epoch: AtomicU32,
@@ -233,6 +213,9 @@ pub struct View {
     readers: OnceLock<LogReaders>,
     /// The offset after the last written record. Relaxed, because it only decides whether to wait.
     pub(super) written_offset: AtomicU64,
+    copy: OnceLock<CopyState>,
+    /// Keeps a temporary directory until the view is dropped.
+    pub(crate) scratch: Option<tempfile::TempDir>,
 }
 
 /// The longest wait of a new reader for a sync, and its polling interval.
@@ -276,6 +259,8 @@ impl View {
             follower_count: Arc::default(),
             readers: OnceLock::new(),
             written_offset: AtomicU64::new(0),
+            copy: OnceLock::new(),
+            scratch: None,
         }
     }
 
@@ -291,6 +276,16 @@ impl View {
         self.start_offset.store(bounds.start, Ordering::Relaxed);
     }
 
+    /// Returns the state of a running node's replicated stream.
+    pub fn copy(&self) -> Option<&CopyState> {
+        self.copy.get()
+    }
+
+    pub(crate) fn set_copy(&self, copy: CopyState) {
+        let _ = self.copy.set(copy);
+        self.note_unreadable(self.initial_findings.lost_offsets().into_iter());
+    }
+
     pub(crate) fn set_readers(&self, readers: LogReaders) {
         let _ = self.readers.set(readers);
     }
@@ -302,10 +297,13 @@ impl View {
     }
 
     /// Has the written records synced, unless they get prompt syncs anyway, and returns their end. A new reader would
-    /// otherwise find the end of the stream up to a whole sync interval in the past.
+    /// otherwise find the end of the stream up to a whole sync interval in the past. In a replicated stream, it is
+    /// the end of the committed events.
     pub fn follow_written(&self) -> Option<(Follower, u64)> {
-        let written_offset = self.written_offset.load(Ordering::Relaxed);
-        let follower = (self.end_offset() < written_offset && !self.is_followed()).then(|| self.follow())??;
+        let committed = self.copy().map(|copy| copy.queue.progress(&copy.key).committed);
+        let written_offset = committed.unwrap_or_else(|| self.written_offset.load(Ordering::Relaxed));
+        let is_late = self.end_offset() < written_offset && (committed.is_some() || !self.is_followed());
+        let follower = is_late.then(|| self.follow())??;
         Some((follower, written_offset))
     }
 
@@ -318,12 +316,12 @@ impl View {
         }
     }
 
-    pub(super) fn is_followed(&self) -> bool {
+    pub fn is_followed(&self) -> bool {
         // Relaxed: a new follower wakes the writer, which orders its count.
         self.follower_count.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns the offset from which retention has deleted nothing. The replicated stream does not record it.
+    /// Returns the offset from which retention has deleted nothing.
     pub fn start_offset(&self) -> Option<u64> {
         Some(self.start_offset.load(Ordering::Relaxed)).filter(|offset| *offset < u64::MAX)
     }
@@ -385,8 +383,11 @@ impl View {
         self.saved_bytes.load(Ordering::Relaxed)
     }
 
-    /// Passes these offsets to the stream's dead letter queue, if it is one.
+    /// Passes these offsets to the stream's dead letter queue if it is one, or has them repaired if it is replicated.
     pub(crate) fn note_unreadable(&self, offsets: impl Iterator<Item = std::ops::Range<u64>>) {
+        if let Some(copy) = self.copy() {
+            return offsets.for_each(|offsets| copy.suspect(offsets.start));
+        }
         let mut missing = self.newly_missing.lock().unwrap_or_else(PoisonError::into_inner);
         missing.extend(offsets.map(|offsets| Missing { from: offsets.start, until: offsets.end }));
         missing.sort_by_key(|lost| (lost.from, lost.until));
@@ -418,8 +419,8 @@ impl View {
     }
 
     pub(super) fn publish_end(&self, offset: u64) {
-        // Release: paired with the Acquire in `end_offset`.
-        self.end_offset.store(offset, Ordering::Release);
+        // Release: paired with the Acquire in `end_offset`. A replicated stream can write its last events again.
+        self.end_offset.fetch_max(offset, Ordering::Release);
     }
 
     /// Returns the offset following the last readable record.

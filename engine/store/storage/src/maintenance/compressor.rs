@@ -29,6 +29,7 @@ pub(super) fn run(status: &MaintenanceStatus, mut watcher: Watcher, is_allowed: 
         watcher.check_if_due(status);
         let (mut has_worked, mut failure) = (false, None);
         for (view, unsealed) in views.iter().zip(&mut unsealed).filter(|(view, _)| !view.is_recovering()) {
+            has_worked |= view.repair_next(&status.stop);
             match compress_next(status, view, &mut buffers, failure_count) {
                 Ok(has_compressed) => has_worked |= has_compressed,
                 Err(error) => failure = Some(error),

@@ -1,4 +1,5 @@
-//! Background work on the closed segments of the event log: compression, and checks for corrupt or missing data.
+//! Background work on the closed segments of the event log: compression, checks for corrupt or missing data, and
+//! repairs from other nodes.
 //!
 //! - **Threads**: `compress` and `scrub`, both at the lowest priority. The log writer owns them, and stops them before
 //!   it closes the log. `compress` starts further threads for each segment if it has several CPUs.
@@ -142,11 +143,12 @@ impl MaintenanceStatus {
     fn backlog(&self, view: &View) -> Vec<Arc<Segment>> {
         let mut segments = if self.spec.compresses { view.compressible() } else { Vec::new() };
         let problems = self.problems();
+        segments.retain(|segment| view.copy().is_none_or(|copy| !copy.has_fault_in(segment)));
         segments.retain(|segment| !problems.corrupt.contains_key(&(view.directory.clone(), segment.number())));
         segments
     }
 
-    /// Records that a segment is corrupt, and logs that the first time.
+    /// Records that a segment is corrupt, and logs that the first time. One of a replicated stream is repaired instead.
     fn found_corrupt(&self, view: &View, segment: &Segment, found: Result<Findings, StorageError>) {
         let (findings, offsets) = match found {
             Ok(findings) => (findings.describe_corruption(), findings.lost_offsets()),
@@ -155,6 +157,9 @@ impl MaintenanceStatus {
                 (error.to_string(), Vec::from_iter(is_missing.then(|| segment.base_offset()..segment.next_offset())))
             }
         };
+        if let Some(copy) = view.copy() {
+            return copy.suspect(segment.base_offset());
+        }
         view.note_unreadable(offsets.iter().cloned());
         let mut corruption =
             Corruption { description: format!("{}: {findings}", label(view)), offsets, is_accepted: false };

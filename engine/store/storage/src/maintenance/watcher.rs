@@ -73,7 +73,8 @@ impl Watcher {
         let mut losses: BTreeMap<_, _> =
             files.map(|(name, fault)| (root.join(&name), format!("the file {name}, which {fault}"))).collect();
         for (view, WatchedStream { findings, .. }) in status.all_views().zip(&self.streams) {
-            if !findings.is_damage() && status.problems().corrupt.is_empty() {
+            // The cluster's status reports the faults that a repair leaves.
+            if view.copy().is_some() || !findings.is_damage() && status.problems().corrupt.is_empty() {
                 continue;
             }
             let accepted = AcceptedOffsets::of(&view.directory);
@@ -101,7 +102,11 @@ impl WatchedStream {
         for segment in view.segments().iter() {
             let expected = segment.current_bytes();
             let length = view.directory.join(segment.file()).metadata().ok().map(|file| file.len());
-            if (length < Some(expected) || segment.is_abandoned()) && view.has(segment) {
+            if let Some(copy) = view.copy() {
+                if length < Some(expected) && view.has(segment) && !copy.has_fault_in(segment) {
+                    copy.suspect(segment.base_offset());
+                }
+            } else if (length < Some(expected) || segment.is_abandoned()) && view.has(segment) {
                 suspects.insert(segment.number(), length);
             }
         }

@@ -302,18 +302,19 @@ impl Admission<'_> {
 
     /// Returns the log ids by which a member keys its events. See [`eventstream_storage::runs`].
     fn log_ids(&self, name: &Name, scope: Scope) -> Option<Vec<(u64, String)>> {
-        if scope == Scope::Replicated {
-            return self.names.cluster.as_ref()?.leader.log_ids();
-        }
-        let runs = self.names.runs.as_ref()?;
         let mut all = Vec::new();
-        for cursor in name.cursors.iter().filter(|cursor| cursor.is_local() || scope == Scope::All) {
-            let mut ids = runs.ids_for(&cursor.stream, &name.runs_key());
-            if ids.is_empty() && name.record.topics.is_some() {
+        for cursor in name.cursors_in(if scope == Scope::Replicated { scope } else { Scope::All }) {
+            let ids = if scope == Scope::Replicated {
+                self.names.cluster.as_ref()?.leader.log_ids(self.joining.streams.key_in_cluster(&cursor.stream))?
+            } else if cursor.is_local() || scope == Scope::All {
+                let runs = self.names.runs.as_ref()?;
+                let ids = runs.ids_for(&cursor.stream, &name.runs_key());
                 // A replicated stream has no local runs.
-                ids.push((0, runs.identity().to_owned()));
-            }
-            all.extend(ids.into_iter().map(|(first, id)| (cursor.tag.offset(first), id)));
+                if ids.is_empty() && name.record.topics.is_some() { vec![(0, runs.identity().to_owned())] } else { ids }
+            } else {
+                continue;
+            };
+            all.extend(ids.into_iter().map(|(first, id)| (scope.tag(cursor).offset(first), id)));
         }
         all.sort_by_key(|(first, _)| *first);
         Some(all)
@@ -356,7 +357,10 @@ impl Admission<'_> {
         // A reload may have edited the bridge while it was waiting.
         self.check_edit_in_effect()?;
         let name = self.name(id);
-        let first = name.cursors_in(scope).find(|cursor| scope == Scope::Replicated || cursor.is_first());
+        let first = match scope {
+            Scope::Replicated => name.first_replicated(),
+            _ => name.cursors_in(scope).find(|cursor| cursor.is_first()),
+        };
         let mut acceptance = self.names.describe(streams, first.map_or("", |it| &it.stream), asked);
         acceptance.stream = first.map(|it| it.stream.clone());
         acceptance.bridge_reports = options.wants_runs;

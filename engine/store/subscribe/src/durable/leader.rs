@@ -25,8 +25,10 @@ pub(super) type Registry = registry::Registry<Done<Reply>>;
 pub trait ClusterLink: Send {
     /// Returns the ID of the cluster's log, which is the same on all nodes.
     fn log_id(&self) -> Option<u64>;
-    /// Returns the offset after the last event that this node's copy of the log had when the engine started.
-    fn end_at_startup(&self) -> u64;
+    /// Returns the end that a stream had in this node's copy of the log when the engine started.
+    fn end_at_startup(&self, key: &str) -> u64;
+    /// Returns whether this node has a change of the replicated streams that waits for the other nodes.
+    fn is_moving_topics(&self) -> bool;
     /// Returns the current term if this node is the leader, and has applied everything that earlier leaders committed.
     fn term(&self) -> Option<u64>;
     /// Provides the log's entries, and the term in which this node may change them.
@@ -88,18 +90,22 @@ impl Leader {
         if let Role::Leading { registry, .. } = &mut self.role { Some(registry) } else { None }
     }
 
-    pub fn end_at_startup(&self) -> u64 {
-        self.link.end_at_startup()
+    pub fn end_at_startup(&self, key: &str) -> u64 {
+        self.link.end_at_startup(key)
+    }
+
+    pub fn is_moving_topics(&self) -> bool {
+        self.link.is_moving_topics()
     }
 
     pub fn identity(&self) -> Option<String> {
         self.link.log_id().map(|id| format!("{id:016x}"))
     }
 
-    /// Returns the first offset and the log id of each range of the replicated stream.
-    pub fn log_ids(&self) -> Option<Vec<(u64, String)>> {
+    /// Returns the first offset and the log id of each range of a replicated stream.
+    pub fn log_ids(&self, key: &str) -> Option<Vec<(u64, String)>> {
         let former = self.registry()?.entry(FORMER_IDS_KEY).unwrap_or_default();
-        Some(log_ids(&String::from_utf8_lossy(former), self.identity()?))
+        Some(log_ids(&String::from_utf8_lossy(former), self.identity()?, key))
     }
 
     /// Takes up or drops the registry if the leadership has changed. Returns `false` while it is loading.
@@ -154,7 +160,7 @@ impl Leader {
         let has_loaded = loaded.is_some();
         if let Some(loaded) = loaded {
             self.role = loaded.map_or(Role::Following, |(term, entries)| {
-                let first_stream = streams.replicated_names().next().unwrap_or_default().to_owned();
+                let first_stream = streams.main_replicated().to_owned();
                 let tenure = Tenure { log: self.link.log_id().unwrap_or(0), term, seed: random_number(), first_stream };
                 Role::Leading {
                     registry: Box::new(Registry::load(tenure, entries, now)),

@@ -24,6 +24,14 @@ pub(crate) enum Scope {
 }
 
 impl Scope {
+    /// Returns the tag of a cursor's positions. The leader chooses those that must be the same on every node.
+    pub fn tag(self, cursor: &Cursor) -> StreamTag {
+        match self {
+            Self::Replicated => StreamTag(cursor.lease().and_then(|lease| lease.stamp).map_or(0, |stamp| stamp.tag())),
+            _ => cursor.tag,
+        }
+    }
+
     pub(super) fn covers(self, cursor: &Cursor) -> bool {
         match self {
             Self::All => true,
@@ -72,8 +80,7 @@ impl Member {
 
     /// Returns the tag of the positions that the member receives from a cursor.
     pub fn tag(&self, cursor: &Cursor) -> StreamTag {
-        // The replicated streams come first among the streams, in the same order on every node.
-        if self.scope == Scope::Replicated { StreamTag(cursor.stream_index.unwrap_or(0) as u8) } else { cursor.tag }
+        self.scope.tag(cursor)
     }
 
     /// Returns the claim of a member that is a gateway. Older ones send none, and get the default.

@@ -141,6 +141,16 @@ impl Name {
         self.cursors.iter().filter(|cursor| cursor.is_replicated())
     }
 
+    /// Returns the cursor in the replicated stream that the name has had the longest.
+    pub fn first_replicated(&self) -> Option<&Cursor> {
+        self.replicated_cursors().min_by_key(|cursor| Scope::Replicated.tag(cursor).0)
+    }
+
+    /// Returns whether the name has several streams, and only replicated ones.
+    pub fn spans_replicated_streams(&self) -> bool {
+        !self.is_stored() && self.replicated_cursors().count() > 1
+    }
+
     pub fn cursors_in(&self, scope: Scope) -> impl Iterator<Item = &Cursor> {
         self.cursors.iter().filter(move |cursor| scope.covers(cursor))
     }
@@ -180,8 +190,9 @@ impl Name {
     }
 
     pub fn add_member(&mut self, member: Member) {
+        let follows_periods = member.scope != Scope::Replicated || self.spans_replicated_streams();
         for cursor in self.cursors.iter_mut().filter(|cursor| member.scope.covers(cursor)) {
-            cursor.follows_periods = member.scope != Scope::Replicated;
+            cursor.follows_periods = follows_periods;
             cursor.pending.join(member.seat(self.members.len()));
         }
         self.members.push(member);

@@ -76,7 +76,7 @@ impl Fixture {
         append(&mut log, "a", records);
         let disk = Arc::new(FaultyDisk::new(&directory.path().join("journal")).unwrap());
         let streams = match cluster {
-            Some(_) => Streams::default().with_replicated(Some((log.view(), Vec::new()))),
+            Some(_) => Streams::default().with_replicated(vec![(log.view(), Some(Vec::new()))]),
             None => Streams::new([log.view()]),
         };
         let mut store = Store::open(disk.clone() as Arc<dyn Disk>, &directory.path().join("names"), None).unwrap();
@@ -260,8 +260,12 @@ impl ClusterLink for Link {
         Some(1)
     }
 
-    fn end_at_startup(&self) -> u64 {
+    fn end_at_startup(&self, _key: &str) -> u64 {
         0
+    }
+
+    fn is_moving_topics(&self) -> bool {
+        false
     }
 
     fn term(&self) -> Option<u64> {

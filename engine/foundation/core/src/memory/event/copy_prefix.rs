@@ -4,8 +4,8 @@
 //!   18 sender │ u32 wait in the socket, and two flags │ u32 ordinal │ frame without its length
 //! ```
 //!
-//! Only datagrams have a sender and a wait, and they belong to no named user. A named user's tag therefore takes the
-//! place of the sender, so that the backlog holds as many events with users as without.
+//! Only datagrams have an address and a wait, and they belong to no named user. A named user's tag therefore replaces
+//! the start of the sender, so that the backlog holds as many events with users as without.
 
 use crate::frame::LENGTH_BYTES;
 use crate::memory::Peer;
@@ -39,11 +39,11 @@ impl CopyPrefix {
     #[inline(always)]
     pub fn to_bytes(self) -> [u8; BYTES_BEFORE_COPY] {
         let mut bytes = [0; BYTES_BEFORE_COPY];
+        bytes[..Peer::BYTES].copy_from_slice(&self.sender.to_bytes());
         let wait = if self.user > UserTag::UDP {
             bytes[..UserTag::BYTES].copy_from_slice(&self.user.to_bytes());
             HAS_NAMED_USER
         } else {
-            bytes[..Peer::BYTES].copy_from_slice(&self.sender.to_bytes());
             let tag_flag = if self.user.is_none() { 0 } else { HAS_UDP_TAG };
             let datagram_flag = if self.is_datagram { IS_DATAGRAM } else { 0 };
             self.queued_us.min(QUEUED_US_MAX) & !FLAGS | tag_flag | datagram_flag
@@ -60,7 +60,9 @@ impl CopyPrefix {
         let ordinal = u32::from_be_bytes([*o0, *o1, *o2, *o3]);
         if wait == HAS_NAMED_USER {
             let user = UserTag::from_bytes(std::array::from_fn(|index| sender[index]));
-            return Self { user, ordinal, ..Self::NONE };
+            let mut sender = Peer::from_bytes(sender);
+            sender.address[..UserTag::BYTES].fill(0);
+            return Self { sender, user, ordinal, ..Self::NONE };
         }
         Self {
             sender: Peer::from_bytes(sender),
@@ -85,7 +87,7 @@ mod tests {
             datagram,
             CopyPrefix { user: UserTag::UDP, ..datagram },
             CopyPrefix { user: UserTag::UDP, sender, ..CopyPrefix::NONE },
-            CopyPrefix { user: UserTag(u64::MAX - 7), ordinal: 5, ..CopyPrefix::NONE },
+            CopyPrefix { user: UserTag(u64::MAX - 7), ordinal: 5, sender: Peer::of_connection(3), ..CopyPrefix::NONE },
         ] {
             assert_eq!(CopyPrefix::from_bytes(&prefix.to_bytes()), prefix);
         }

@@ -27,7 +27,7 @@ pub(crate) fn check_filters(config: &Config, Change { roster, previous, .. }: &C
 /// Returns the warnings about a change. `running` is `None` at startup.
 pub fn warnings(running: Option<&Config>, config: &Config, change: &Change, stored: &[Listed]) -> Vec<String> {
     let Change { roster, previous, boundary: Some(boundary), .. } = change else { return Vec::new() };
-    let mut warnings = replicated_edits(previous, roster, &config.cluster.topics);
+    let mut warnings = replicated_edits(previous, roster, config.cluster.filters());
     let comparison = Comparison { running, config, previous, roster, stored, boundary };
     warnings.extend(comparison.abandoned_inputs());
     if let Some(running) = running {
@@ -235,10 +235,8 @@ impl Comparison<'_> {
     /// Returns the start of a bridge's backlog in each stream in which it has one. It has no position if it never ran.
     fn backlog_start(&self, old: &RosterEntry) -> Offsets {
         // Only the cluster's leader has the position in the replicated stream.
-        let cluster = &self.config.cluster;
-        let local_start = || {
-            self.start(old).into_iter().filter(|(stream, _)| !cluster.is_on() || **stream != *cluster.stream).collect()
-        };
+        let local_start =
+            || self.start(old).into_iter().filter(|(stream, _)| !self.config.is_replicated(stream)).collect();
         self.before_boundary(self.position(old).unwrap_or_else(local_start))
     }
 

@@ -101,7 +101,9 @@ impl Control {
     /// Returns the link to the local cluster node, or an error if no topic is replicated.
     pub fn cluster(&self) -> Result<&NodeLink, String> {
         let node = self.0.services.cluster.as_ref();
-        node.ok_or_else(|| "replication is not enabled: cluster.topics is not set".to_owned())
+        node.ok_or_else(|| {
+            "replication is not enabled: cluster.nodes is not set, or cluster.topics is empty".to_owned()
+        })
     }
 
     /// Returns the handle for dead letter commands, or `None` if dead letters are not stored on disk.

@@ -102,21 +102,18 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
     apply_files(plane, files, guarded);
     let count = guarded.topics.table.publish(&topic_entries(&config));
     guarded.states.controller.configure(&config.control);
-    // Retention limits intended for other streams must not delete events in these.
-    if let Some(cluster) = plane.services.cluster.as_ref().filter(|_| guarded.config.has_same_streams(&config)) {
-        cluster.set_retention(&config);
-    }
     if let Some(apply) = plane.apply_log.get().filter(|_| guarded.config.log != config.log) {
         apply(&config.log);
     }
     // Keep the old values of settings that need a restart, so that every reload reports them until then.
-    let storage = guarded.config.storage.clone();
+    let before = (guarded.config.storage.clone(), guarded.config.cluster.retention_bytes);
     guarded.config.apply_live_keys(&config);
     if guarded.config.access.is_open() {
         plane.services.peer_rule.open();
     }
-    if storage != guarded.config.storage {
-        plane.observers.retention.send((&guarded.config.storage).into());
+    if before != (guarded.config.storage.clone(), guarded.config.cluster.retention_bytes) {
+        plane.observers.retention.send((&guarded.config).into());
+        plane.services.cluster.iter().for_each(|cluster| cluster.set_retention(&guarded.config));
         warn_if_disk_is_too_small(&guarded.config, None);
     }
     plane.services.searches.reload(&guarded.config);

@@ -11,14 +11,15 @@ use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 
 use eventstream_cluster::Directory;
-use eventstream_cluster::bootstrap::{self, BootstrapOptions, FIRST_EPOCH};
+use eventstream_cluster::bootstrap::{self, BootstrapOptions};
 use eventstream_cluster::driver::DriverOptions;
-use eventstream_cluster::transport::{ForwardedEvents, PROTOCOL, PeerTls, UserSupport};
-use eventstream_cluster::{CommittedIds, LogOptions, NodeOptions, read_identity};
-use eventstream_config::{Config, DedupScope};
+use eventstream_cluster::transport::{Announcement, ForwardedEvents, PROTOCOL, PeerTls};
+use eventstream_cluster::{CommittedIds, LogOptions, NodeOptions, StreamQueue, read_identity};
+use eventstream_config::{Compression, Config, DedupScope};
 use eventstream_core::acks::{AckSender, AckStatus, AcksWanted};
 use eventstream_core::dedup::Claimer;
 use eventstream_core::frame::{Class, Priority, Transport};
+use eventstream_core::log_options::MIGRATION_FILE;
 use eventstream_core::memory::Event;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::RunnerHandle;
@@ -27,16 +28,20 @@ use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_dispatch::{Link, ReplicatedRoute, SpillPool};
 use eventstream_metrics::Counter;
 use eventstream_replication::{
-    Admission, AdmissionSpec, ENTRY_BYTES_MIN, Forwarding, ForwardingSpec, IdScope, NAME, NodeLink, PipelineState,
-    Proposer, ScopedRecords, Topics,
+    Admission, AdmissionSpec, ENTRY_BYTES_MIN, Forwarding, ForwardingSpec, IdScope, Layout, NAME, NodeLink,
+    PipelineState, Proposer, ProposerSpec, ScopedRecords, Topics,
 };
+use eventstream_storage::directory::DataDirectory;
+use eventstream_storage::disk::Disk;
 use eventstream_storage::format::event_bytes;
-use eventstream_storage::log::View;
-use eventstream_storage::{EventRecords, LogReaders, OUTSTANDING_MAX, ReplicatedView, TopicFilter, disk, feed};
+use eventstream_storage::log::{EventLog, View};
+use eventstream_storage::replicated::EventRecords;
+use eventstream_storage::{LogConsumer, LogProducer, OUTSTANDING_MAX, Streams, TopicFilter, feed};
 use eventstream_worker::{Handlers, Output, QueueGauge, Worker, WorkerSpec};
 
 use super::acks::ClusterAcks;
 use super::cluster_address::listen_address;
+use super::logging::Logging;
 use super::observe::Edge;
 use super::{Assembly, Context, PlacedAgent, deduplication, workers};
 use crate::engine::EngineError;
@@ -57,6 +62,8 @@ const HEARTBEAT_TICKS: usize = 10;
 const TAIL_BYTES: usize = 32 << 20;
 const UNCOMMITTED_BYTES: usize = 64 << 20;
 const MESSAGES_IN_FLIGHT: usize = 64;
+/// Number of segments that make up the raft log's size limit.
+const RAFT_SEGMENT_COUNT: u64 = 8;
 
 /// Returns the index of the worker for replicated topics, which follows the other transactional ones.
 pub(super) fn worker_index(context: &Context<'_>) -> usize {
@@ -72,9 +79,11 @@ pub(super) struct Clustering {
     pub gaps: Option<Claimer>,
     listener: TcpListener,
     tls: Option<PeerTls>,
-    view: ReplicatedView,
+    queue: Arc<StreamQueue>,
     rings: Vec<spsc::Consumer<Event>>,
     waits: Arc<AtomicBool>,
+    /// The feeds of the events that other workers emit to replicated topics.
+    emitted: Vec<LogConsumer>,
 }
 
 /// The local cluster node. It outlives the engine's other threads, so that events in flight can still be replicated.
@@ -88,15 +97,16 @@ impl Clustering {
     /// Binds the cluster's listener and loads its TLS settings. Returns `None` if no topic is replicated.
     pub fn open(context: &Context<'_>) -> Result<Option<Self>, EngineError> {
         let config = context.config;
-        let (Some(directory), true) = (context.run.directory_in_use(), config.cluster.is_on()) else { return Ok(None) };
+        if context.run.directory_in_use().is_none() || !config.cluster.is_on() {
+            return Ok(None);
+        }
         let address =
             listen_address(config, context.run.descriptors.inherited_address(eventstream_handover::Role::Cluster))?;
         let listener =
             context.run.descriptors.listen_alone(eventstream_handover::Role::Cluster, address).map_err(|error| {
                 EngineError(format!("{}: cannot listen on {address}: {error}", config.places.of("cluster.listen")))
             })?;
-        let disk = disk::for_process().map_err(EngineError)?;
-        let node = NodeLink::default();
+        let (node, writer) = (NodeLink::default(), context.log_runner.waker.clone());
         let own_address = config.cluster.own_address().unwrap_or_default();
         let certificates = eventstream_replication::load_peers(&config.cluster.tls, own_address, &config.places)
             .map_err(EngineError)?;
@@ -105,21 +115,44 @@ impl Clustering {
             tracing::warn!(target: LOG_TARGET, "{rejection}");
         }
         Ok(Some(Self {
-            topics: Topics::new(&config.cluster.topics),
+            topics: config.replicated_topics(),
             listener,
             tls: certificates.map(|certificates| node.use_tls(certificates)),
             node,
             ids: CommittedIds::new(deduplication::table_config(config)),
             gaps: None,
-            view: ReplicatedView::new(disk, directory.join(NAME), &config.cluster.stream, FIRST_EPOCH),
+            queue: Arc::new(StreamQueue::new(move || writer.wake())),
             rings: Vec::new(),
             waits: Arc::default(),
+            emitted: Vec::new(),
         }))
     }
 
-    /// Returns the view of the replicated stream that subscribers read, and its topic filters.
-    pub fn stream(&self, config: &Config) -> (Arc<View>, Vec<TopicFilter>) {
-        (self.view.view(), config.cluster.topics.clone())
+    /// Opens this node's replicated streams.
+    pub fn open_streams(
+        &self,
+        config: &Config,
+        disk: &Arc<dyn Disk>,
+        directory: &DataDirectory,
+        streams: &mut Streams,
+    ) -> Result<(), EngineError> {
+        let marker = directory.path().join(NAME).join(MIGRATION_FILE);
+        if let Some(bytes) = config.retention_bytes_at_upgrade().filter(|_| !marker.exists()) {
+            // An empty file keeps the limits too, so a full disk need not stop the engine.
+            let written = std::fs::write(&marker, format!("{bytes}\n")).or_else(|_| std::fs::write(&marker, ""));
+            let synced = written.and_then(|()| disk.sync_directory(&directory.path().join(NAME)));
+            synced.map_err(|error| EngineError(format!("{}: cannot write: {error}", marker.display())))?;
+        }
+        streams.open_copies(disk, directory, config.replicated_specs(), self.queue.clone())?;
+        self.node.set_streams(streams.copies().map(EventLog::view).collect(), self.queue.clone());
+        Ok(())
+    }
+
+    /// Returns the replicated streams in the order in which they are tried, with their topics. Former ones have none.
+    pub fn streams(&self, config: &Config) -> Vec<(Arc<View>, Option<Vec<TopicFilter>>)> {
+        let routes = config.routes();
+        let topics = |name: &str| routes.iter().find(|route| route.0 == name).map(|(_, topics)| topics.to_vec());
+        self.node.views().iter().map(|view| (view.clone(), topics(&view.stream))).collect()
     }
 
     /// Creates the route that `dispatcher` uses for replicated events.
@@ -134,8 +167,16 @@ impl Clustering {
         let (waker, waits) = (Some(context.cluster_runner.waker.clone()), Some(self.waits.clone()));
         let (spec, ring) = workers::ring(context.config, assembly, name, Class::Transactional, waker, waits);
         self.rings.push(ring);
-        let (topics, node, link) = (self.topics.clone(), self.node.clone(), Link::new(spec, &assembly.frames));
-        Ok(ReplicatedRoute { topics, has_leader: Box::new(move || node.has_leader()), link, spill })
+        let (node, link) = (self.node.clone(), Link::new(spec, &assembly.frames));
+        Ok(ReplicatedRoute { has_leader: Box::new(move || node.has_leader()), link, spill })
+    }
+
+    /// Creates the feed on which `worker` emits to replicated topics.
+    pub fn feed(&mut self, context: &Context<'_>, worker: &PlacedAgent, class: Class) -> LogProducer {
+        let (frame_bytes, reader) = (context.config.limits.frame_bytes as usize, context.cluster_runner.waker.clone());
+        let (producer, consumer) = feed(class, frame_bytes, Some(reader), Some(worker.waker()));
+        self.emitted.push(consumer);
+        producer
     }
 
     /// Starts the replication runner, then starts the cluster node on its own threads.
@@ -144,10 +185,10 @@ impl Clustering {
         context: &Context<'_>,
         assembly: &mut Assembly,
         acks: ClusterAcks,
-        readers: Option<LogReaders>,
         handlers: &mut dyn Handlers,
+        log: Option<&mut Logging>,
     ) -> Result<(RunnerHandle, ClusterNode), EngineError> {
-        let Self { node, ids, gaps, listener, tls, view, rings, waits, .. } = self;
+        let Self { node, ids, gaps, listener, tls, queue, rings, waits, emitted, .. } = self;
         let waker = context.cluster_runner.waker.clone();
         let config = context.config;
         let (pipeline, (sender, forwarded)) = (PipelineState::default(), channel());
@@ -190,17 +231,32 @@ impl Clustering {
             output: Output::replicated(
                 producer,
                 appended,
-                pipeline.is_leading.clone(),
+                [pipeline.is_leading.clone(), pipeline.is_upgraded.clone()],
                 pipeline.retrying_count.clone(),
+            )
+            .with_other_feed(
+                log.filter(|_| handlers.are_custom())
+                    .map(|log| log.feed_waking(context, waker.clone(), Class::Transactional)),
             ),
             done: AckStatus::REPLICATED,
             clock: context.run.clock.clone(),
             state: context.run.state.clone(),
         });
         let entry_bytes_max = ENTRY_BYTES_MIN.max(event_bytes(frame_bytes));
-        let proposer = Proposer::new(records, ordinals, node.clone(), pipeline.clone(), entry_bytes_max, waker.clone());
+        let proposer = Proposer::new(ProposerSpec {
+            feed: records,
+            ordinals,
+            node: node.clone(),
+            pipeline: pipeline.clone(),
+            entry_bytes_max,
+            compresses: config.storage.compression != Compression::None,
+            waker: waker.clone(),
+        });
+        let proposer = proposer.map_err(|error| EngineError(format!("cannot start the cluster's encoder: {error}")))?;
         let forwarding = Forwarding::new(ForwardingSpec {
             rings,
+            emitted,
+            needs_senders: handlers.are_custom(),
             frames: assembly.frames.clone(),
             node: node.clone(),
             pipeline,
@@ -238,14 +294,14 @@ impl Clustering {
             .cluster_runner
             .spawn(context, vec![Box::new(admission), worker, Box::new(proposer), Box::new(forwarding)])?;
         node.set_retention(config);
-        let mut view = view.with_readers(readers).with_repairs(node.maintenance());
-        // Until a takeover is confirmed, the predecessor may resume, and it may not know user tags.
+        node.set_layout(Layout::encode(config));
+        let (announcer, reader) = (node.clone(), node.clone());
+        // Until a takeover is confirmed, the predecessor may resume, and it may not know the log's format.
         let restart = context.run.is_restart.then(|| assembly.observers.spools.control.clone());
         let is_confirmed = move || restart.as_ref().is_none_or(|restart| restart.is_serving());
-        let support = if config.access.is_on() { UserSupport::Wanted } else { UserSupport::Readable };
         let options = DriverOptions {
             directory: context.run.directory_in_use().map(|path| path.join(NAME)).unwrap_or_default(),
-            node: node_options(config, entry_bytes_max),
+            node: node_options(config, entry_bytes_max, queue),
             ids,
             tick: config.cluster.election_timeout / ELECTION_TICKS,
             listener,
@@ -253,11 +309,14 @@ impl Clustering {
             tls,
             settings: settings(config),
             id_scope: id_scope(config).to_string(),
-            user_support: Box::new(move || if is_confirmed() { support } else { UserSupport::Missing }),
+            layout: Layout::encode(config),
+            announcement: Box::new(move || Announcement {
+                is_upgraded: is_confirmed(),
+                is_followed: announcer.has_followers(),
+            }),
             protocol: PROTOCOL,
-            applied: Box::new(move |log, tip| view.follow(log, tip)),
+            read_stream: Arc::new(move |request| reader.read_stream(request)),
             maintenance: node.maintenance(),
-            scrub_bytes_per_s: config.storage.scrub_bytes_per_s,
             forwarded: Arc::new(move || waker.wake()),
         };
         let nodes = config.cluster.nodes.iter().map(|node| (node.id, node.address.to_string())).collect();
@@ -266,13 +325,34 @@ impl Clustering {
     }
 }
 
-fn node_options(config: &Config, entry_bytes_max: usize) -> NodeOptions {
+/// Fails if a configured stream has the name of one that was stored in the other way, because positions would mix.
+pub(super) fn check_stream_names(config: &Config, directory: &DataDirectory) -> Result<(), EngineError> {
+    for (index, stream) in config.storage.streams.iter().enumerate() {
+        let (other, earlier) = match config.is_replicated(&stream.name) {
+            true => (directory.stream(&stream.name), "from before it was replicated"),
+            false => (directory.replicated_stream(&stream.name), "from when it was replicated"),
+        };
+        if other.exists() {
+            return Err(EngineError(format!(
+                "{}: this node has a stream `{}` {earlier}, with other offsets. Give the stream a new name on all \
+                 nodes. The stored events stay readable, and durable subscriptions follow their topics",
+                config.places.of(&format!("storage.streams[{index}].name")),
+                stream.name
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn node_options(config: &Config, entry_bytes_max: usize, streams: Arc<StreamQueue>) -> NodeOptions {
     NodeOptions {
         log: LogOptions {
-            segment_bytes: config.storage.segment_bytes,
-            retention_bytes: config.cluster.retention_bytes,
+            segment_bytes: config.raft_log_bytes() / RAFT_SEGMENT_COUNT,
+            // The first tick sets the limits, which depend on the log's state.
+            retention_bytes: u64::MAX,
             window_ns: config.dedup.window.as_nanos() as u64,
             tail_bytes: TAIL_BYTES,
+            streams: Some(streams),
         },
         election_ticks: ELECTION_TICKS as usize,
         heartbeat_ticks: HEARTBEAT_TICKS,
@@ -284,9 +364,9 @@ fn node_options(config: &Config, entry_bytes_max: usize) -> NodeOptions {
     }
 }
 
-/// Returns the settings that must be identical on all nodes of the cluster.
+/// Returns the settings that the nodes compare. Only those of 0.6.0 compare the limits and the scope.
 fn settings(config: &Config) -> BTreeMap<String, String> {
-    let topics = config.cluster.topics.iter().map(TopicFilter::to_string).collect::<Vec<_>>().join(", ");
+    let topics = config.cluster.filters().iter().map(TopicFilter::to_string).collect::<Vec<_>>().join(", ");
     let limits = &config.limits;
     [
         ("cluster.topics", topics),
@@ -307,18 +387,19 @@ fn id_scope(config: &Config) -> DedupScope {
     config.dedup.scope.unwrap_or(DedupScope::Topic)
 }
 
-/// Like [`settings`], with those of deduplication, which the driver adds in its own format.
-pub(crate) fn shared_settings(config: &Config) -> BTreeMap<String, String> {
+/// Returns the settings that a successor must keep, because the other nodes would refuse it.
+pub(crate) fn shared_settings(config: &Config, is_upgraded: bool) -> BTreeMap<String, String> {
     let mut all = settings(config);
     all.remove("dedup.scope");
     all.insert("dedup".into(), format!("scope: {}", id_scope(config)));
     all.insert("dedup.window_ms".into(), config.dedup.window.as_millis().to_string());
+    all.retain(|key, _| !is_upgraded || key.starts_with("cluster."));
     all
 }
 
 /// Fails if the nodes that accept the `running` settings would refuse a node with `config`.
 pub(crate) fn check_shared_settings(config: &Config, running: &BTreeMap<String, String>) -> Result<(), EngineError> {
-    let mut wanted = shared_settings(config);
+    let mut wanted = shared_settings(config, false);
     // Only 0.5.0 runs with this key, and with this default.
     wanted.insert("dedup.scope".into(), config.dedup.scope.unwrap_or(DedupScope::Global).to_string());
     for (key, new) in wanted.iter().filter(|_| config.cluster.is_on()) {

@@ -9,7 +9,7 @@ use eventstream_core::runtime::agent::Agent;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::waker::Waker;
 use eventstream_core::runtime::{IdleStrategy, RunnerHandle, RunnerSpec, Shutdown};
-use eventstream_dispatch::{TopicTableCell, UnlistedTopics};
+use eventstream_dispatch::{ReplicatedTopics, TopicTableCell, UnlistedTopics};
 use eventstream_storage::LingerDeadline;
 
 use super::topics::{limits, topic_entries};
@@ -102,11 +102,14 @@ impl<'a> Context<'a> {
         agents.sort_by_key(|agent| (agent.role, agent.index));
         let window = Some(config.batch.window).filter(Window::is_on).map(limits);
         let unlisted = UnlistedTopics { window, are_stored: config.storage.directory.is_some() };
+        let filters = run.directory_in_use().map_or(&[][..], |_| config.cluster.filters()).to_vec();
+        let spares_realtime = config.cluster.spares_realtime() && !filters.is_empty();
+        let replicated = ReplicatedTopics { filters, spares_realtime };
         let parser = Parser::new(frame_limits(config), Transport::Tcp, Priority::Critical, run.hash_seed);
         Ok(Self {
             config,
             run,
-            topics: TopicTableCell::new(&topic_entries(config), unlisted, parser),
+            topics: TopicTableCell::in_cluster(replicated, &topic_entries(config), unlisted, parser),
             follower_count: Arc::default(),
             shutdown: Shutdown::default(),
             agents,

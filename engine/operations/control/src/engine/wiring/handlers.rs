@@ -60,8 +60,8 @@ impl<'a> WiredHandlers<'a> {
     ) -> Result<Self, EngineError> {
         let application = Application {
             limits: frame_limits(config),
-            streams: config.storage.streams.iter().map(|stream| stream.topics.clone()).collect(),
-            replicated: config.cluster.topics.clone(),
+            streams: config.local_streams().map(|stream| stream.topics.clone()).collect(),
+            replicated: config.cluster.filters().to_vec(),
             logged: config.storage.directory.is_some().then(|| LoggedTopics {
                 table: context.topics.clone(),
                 parser: context.parser(Transport::Udp, Priority::Critical),

@@ -27,6 +27,7 @@ use eventstream_storage::{
 use eventstream_subscribe::durable::Store;
 
 use super::acks::LetterAcks;
+use super::cluster::Clustering;
 use super::dead_letters::omit_payloads;
 use super::dispatchers::QueueEnd;
 use super::{Assembly, Context, PlacedAgent, disk_space, linger, maintenance, spools};
@@ -90,10 +91,15 @@ impl Logging {
     }
 
     /// Opens the event log and the dead letter queues in the data directory, and recovers them after a crash.
-    pub fn open(context: &Context<'_>, directory: Arc<DataDirectory>) -> Result<Self, EngineError> {
+    pub fn open(
+        context: &Context<'_>,
+        directory: Arc<DataDirectory>,
+        clustering: Option<&Clustering>,
+    ) -> Result<Self, EngineError> {
         let storage = &context.config.storage;
         let disk = directory.watch_syncs(disk::for_process().map_err(EngineError)?);
         let run_written_at = directory.path().join("run").metadata().and_then(|file| file.modified()).ok();
+        super::cluster::check_stream_names(context.config, &directory)?;
         let (last, mut crashed_run) = (directory.begin_run()?, None);
         if let LastEnd::Unclean { run_id } = &last {
             if run_id != eventstream_storage::backup::RUN_ID {
@@ -104,9 +110,11 @@ impl Logging {
             }
             crashed_run = Some(run_id.clone());
         }
-        let (mut streams, recoveries) = Streams::open(&disk, &directory, storage, last.is_crash())?;
+        let (mut streams, recoveries) =
+            Streams::open(&disk, &directory, context.config.local_specs(), last.is_crash())?;
         let names = streams.logs().iter().map(|log| log.view().stream.clone());
         names.zip(&recoveries).for_each(|(stream, recovery)| log_recovery(&stream, recovery));
+        clustering.map_or(Ok(()), |cluster| cluster.open_streams(context.config, &disk, &directory, &mut streams))?;
         streams.open_former(&disk, &directory);
         let former = streams.former(&disk, &directory).unwrap_or_else(|error| {
             tracing::warn!(
@@ -153,10 +161,7 @@ impl Logging {
     /// Creates the link on which `worker` passes events to the log.
     pub fn feed(&mut self, context: &Context<'_>, worker: &PlacedAgent, class: Class) -> LogProducer {
         let config = context.config;
-        let frame_bytes = config.limits.frame_bytes as usize;
-        let (producer, inlet) = feed(class, frame_bytes, Some(self.waker.clone()), Some(worker.waker()));
-        self.inlets.push(inlet);
-        producer
+        self.feed_waking(context, worker.waker(), class)
             .with_linger(linger::length_ns(&config.storage, worker.coalescing_ns))
             .with_long_linger(
                 linger::long_length_ns(&config.storage, worker.coalescing_ns),
@@ -164,6 +169,14 @@ impl Logging {
             )
             .with_linger_start(self.linger_start.clone())
             .with_linger_deadline(worker.linger_deadline.clone())
+    }
+
+    /// Creates a link that passes events on without delay.
+    pub fn feed_waking(&mut self, context: &Context<'_>, worker: Waker, class: Class) -> LogProducer {
+        let frame_bytes = context.config.limits.frame_bytes as usize;
+        let (producer, inlet) = feed(class, frame_bytes, Some(self.waker.clone()), Some(worker));
+        self.inlets.push(inlet);
+        producer
     }
 
     pub fn directory(&self) -> Arc<DataDirectory> {
@@ -216,13 +229,17 @@ impl Logging {
         };
         let (observers, replay_drain) = (&mut assembly.observers, DrainStatus::default());
         observers.drains.push((REPLAY.to_owned(), replay_drain.clone()));
-        for log in streams.logs_mut() {
-            observers.spans.push((Span::LogSync, log.sync_took_ns()));
+        let allow_blocks = |log: &mut EventLog| {
             if context.config.storage.compression != Compression::None {
                 log.compress_floods();
             }
             log.view()
                 .set_pool(context.run.plan.storage_threads(context.config), context.run.plan.control_cpus.clone());
+        };
+        streams.copies_mut().for_each(allow_blocks);
+        for log in streams.logs_mut() {
+            observers.spans.push((Span::LogSync, log.sync_took_ns()));
+            allow_blocks(log);
             if let Err(error) = log.sync_beside(Some(waker.clone())) {
                 let stream = log.stream();
                 tracing::warn!(
@@ -250,7 +267,7 @@ impl Logging {
             commands: Some(commands),
         })
         .with_troubles(observers.disk.clone());
-        observers.retention.send((&context.config.storage).into());
+        observers.retention.send(context.config.into());
         let maintenance =
             maintenance::start(context, &streams, other_views, &directory, observers.spools.control.clone())?;
         observers.maintenance = Some(maintenance.status());

@@ -19,7 +19,7 @@ pub(super) fn start(
 ) -> Result<Maintenance, EngineError> {
     let spec = MaintenanceSpec {
         directory: directory.path().to_owned(),
-        views: streams.logs().iter().map(EventLog::view).collect(),
+        views: streams.logs().iter().chain(streams.copies()).map(EventLog::view).collect(),
         compresses: context.config.storage.compression == Compression::Zstd,
         scrub_bytes_per_s: context.config.storage.scrub_bytes_per_s,
         cpus: context.run.plan.control_cpus.clone(),

@@ -202,7 +202,7 @@ pub(crate) fn build(
     }
     let directory = directory.map(Arc::new);
     let rollback = directory.as_ref().map(RunRollback::new);
-    let mut log = directory.map(|directory| Logging::open(context, directory)).transpose()?;
+    let mut log = directory.map(|directory| Logging::open(context, directory, clustering.as_ref())).transpose()?;
     let crashed_run = log.as_ref().and_then(|log| log.crashed_run.clone());
     let open = |requests| Subscribing::open(context, assembly, requests, log.as_mut(), clustering.as_ref());
     let mut subscribing = requests.map(open).transpose()?;
@@ -228,6 +228,7 @@ pub(crate) fn build(
         inputs: &inputs.cell,
         log: log.as_mut(),
         subscribing: subscribing.as_mut(),
+        clustering: clustering.as_mut(),
         buffers: &mut buffers,
     };
     let links = workers::build(context, assembly, parts, handlers);
@@ -245,7 +246,7 @@ pub(crate) fn build(
     let is_only_logged = log.is_some() && cluster.is_none() && !handlers.are_custom() && config.broadcast.is_empty();
     sources.build(context, assembly, queues, &inputs, is_only_logged);
 
-    let spawned = clustering.map(|parts| parts.spawn(context, assembly, acks.cluster, readers.clone(), handlers));
+    let spawned = clustering.map(|parts| parts.spawn(context, assembly, acks.cluster, handlers, log.as_mut()));
     let (cluster_runner, node) = spawned.transpose()?.unzip();
     let (writers, dead_letters) = if let Some((log, replay)) = log.zip(replay) {
         Some(log.into_writers(context, assembly, acks.letters, replay, readers, spools)?).unzip()

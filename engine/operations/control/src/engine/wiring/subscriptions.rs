@@ -22,13 +22,13 @@ use crate::engine::EngineError;
 use crate::topology::{DEAD_LETTER, SUBSCRIBERS};
 
 fn streams(context: &Context<'_>, log: Option<&Logging>, clustering: Option<&Clustering>) -> Streams {
-    let replicated = clustering.map(|clustering| clustering.stream(context.config));
+    let replicated = clustering.map(|clustering| clustering.streams(context.config)).unwrap_or_default();
     log.map(|log| log.readable().with_replicated(replicated)).unwrap_or_default()
 }
 
 pub(super) fn searches(context: &Context<'_>, log: Option<&Logging>, clustering: Option<&Clustering>) -> Arc<Searches> {
     let node = clustering.map(|clustering| clustering.node.clone());
-    let is_serving = Arc::new(move || node.as_ref().is_none_or(NodeLink::is_serving));
+    let is_serving = Arc::new(move || node.as_ref().is_none_or(NodeLink::is_current));
     let streams = streams(context, log, clustering).for_search(&(is_serving as _));
     Searches::new(streams, context.config, context.run.plan.control_cpus.clone(), context.run.state.clone())
 }

@@ -22,6 +22,7 @@ use eventstream_worker::{
 };
 
 use super::broadcast::Buffers;
+use super::cluster::Clustering;
 use super::dispatchers::dropped_events;
 use super::logging::Logging;
 use super::observe::Edge;
@@ -36,6 +37,7 @@ pub(super) struct WorkerParts<'a, 'c> {
     pub inputs: &'a Arc<InputCell>,
     pub log: Option<&'a mut Logging>,
     pub subscribing: Option<&'a mut Subscribing>,
+    pub clustering: Option<&'a mut Clustering>,
     pub buffers: &'a mut Buffers,
 }
 
@@ -46,7 +48,7 @@ pub(super) fn build(
     parts: WorkerParts<'_, '_>,
     handlers: &mut dyn Handlers,
 ) -> Vec<Vec<Link>> {
-    let WorkerParts { agents, claimer, inputs, mut log, mut subscribing, buffers } = parts;
+    let WorkerParts { agents, claimer, inputs, mut log, mut subscribing, mut clustering, buffers } = parts;
     let (config, clock) = (context.config, &context.run.clock);
     let claiming = claiming(config);
     let dispatchers = context.agents(|role| role == Role::Dispatcher);
@@ -70,7 +72,10 @@ pub(super) fn build(
         let (probe, traces) = (!marks.is_empty()).then(|| Probe::new(class, clock.clone(), marks)).unzip();
         assembly.traces.extend(traces);
         let output = match feed {
-            Some(feed) => Output::log(feed),
+            Some(feed) => {
+                let clustering = clustering.as_deref_mut().filter(|_| handlers.are_custom());
+                Output::log(feed).with_other_feed(clustering.map(|cluster| cluster.feed(context, agent, class)))
+            }
             None => Output::live(subscribing.as_mut().map(|subscribing| subscribing.outlet(context, agent, class))),
         };
         let spools = is_logged(class).then(|| assembly.observers.spools.control.clone());

@@ -122,15 +122,18 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "handler_tick_failing",
         title: "A handler's tick is failing",
-        remedy: "The log shows the panic. Fix the handler, and restart the engine.",
+        remedy: "The log shows any panic. Fix the handler, and restart the engine.",
         alert: Alert::Rules(&["HandlerTickFailing"]),
         detect: |all, out| {
             let failing = all.report.workers.iter().filter(|worker| worker.is_tick_failing);
             let names = Vec::from_iter(failing.map(|worker| worker.agent.as_str())).join(", ");
+            let rises = |counter| all.step.rate(|report| report.counters.get(counter).copied().unwrap_or(0)) > 0.0;
             if !names.is_empty() {
                 out.add("", format!("The latest tick of {names} panicked, and lost its output or its interval."));
-            } else if all.step.rate(|report| report.counters.get("handler_tick_panics").copied().unwrap_or(0)) > 0.0 {
+            } else if rises("handler_tick_panics") {
                 out.add("", "Some ticks panic, so their output is lost.");
+            } else if rises("handler_tick_emits_failed") {
+                out.add("", "Ticks fail to emit events, because their topics are invalid or they are too large.");
             }
         },
         ..PROBLEM

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::*;
 use crate::checked_line::encode;
-use crate::log::survey_replicated;
+use crate::replicated::survey_raft_log;
 
 /// The contents of the files below a directory, by their relative paths.
 type Tree = BTreeMap<String, Vec<u8>>;
@@ -30,8 +30,13 @@ const FAULTS: [(&str, Fault); 5] = [
     }),
 ];
 
-const CLUSTER_OPTIONS: eventstream_replica::LogOptions =
-    eventstream_replica::LogOptions { segment_bytes: 600, retention_bytes: u64::MAX, window_ns: 0, tail_bytes: 0 };
+const CLUSTER_OPTIONS: eventstream_replica::LogOptions = eventstream_replica::LogOptions {
+    segment_bytes: 600,
+    retention_bytes: u64::MAX,
+    window_ns: 0,
+    tail_bytes: 0,
+    streams: None,
+};
 
 fn read_tree(root: &Path) -> Tree {
     let (mut tree, mut pending) = (Tree::new(), vec![root.to_owned()]);
@@ -106,7 +111,7 @@ fn verifies(root: &Path) -> bool {
     let cluster = Directory::new(&root.join(CLUSTER)).unwrap();
     check_manifest(&directory).unwrap().is_empty()
         && stream_directories(&directory).unwrap().iter().all(is_intact)
-        && survey_replicated(&root.join(CLUSTER))
+        && survey_raft_log(&root.join(CLUSTER))
             .is_ok_and(|archive| archive.check(&cluster, 0..=u64::MAX, |_, _| true).unwrap().is_empty())
 }
 
@@ -184,7 +189,7 @@ fn deleted_consumers_and_expired_entries_are_not_faults() {
     Log::open(&mut disk(), CLUSTER_OPTIONS, 6).unwrap();
     assert_eq!(fixture.back_up(&|_| {}).corruption, [""; 0]);
     assert_eq!(read_tree(&fixture.target().join("subscriptions")), read_tree(&source.subscriptions()));
-    assert!(verifies(&fixture.target()) && survey_replicated(&fixture.target().join(CLUSTER)).unwrap().first() > 2);
+    assert!(verifies(&fixture.target()) && survey_raft_log(&fixture.target().join(CLUSTER)).unwrap().first() > 2);
 }
 
 #[test]

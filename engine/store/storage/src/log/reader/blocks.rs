@@ -75,7 +75,8 @@ impl Reader {
             cursor.enter(&header, records);
             return ReadStep::Nothing;
         }
-        self.window.peek(position, bytes)[BLOCK_HEADER_BYTES..].clone_into(&mut cursor.decoder.body);
+        self.window.peek(position, bytes)[BLOCK_HEADER_BYTES..][..header.body_bytes as usize]
+            .clone_into(&mut cursor.decoder.body);
         if cursor.decode(&header, self.offset) { ReadStep::Nothing } else { gap(&mut self.offset, next_offset) }
     }
 

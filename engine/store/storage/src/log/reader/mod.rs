@@ -16,7 +16,6 @@ use eventstream_core::clock::unix_now;
 
 use super::compressed::{BlockCursor, BlockTable};
 use super::index::{Index, Wanted};
-use super::repair_wait::RepairWait;
 use super::scan::{Scan, Step, Window};
 use super::view::{Position, Segment, View};
 use crate::disk::DiskFile;
@@ -79,7 +78,8 @@ pub struct Reader {
     offset: u64,
     /// Records are skipped until one has a timestamp in this range.
     begins_in: Option<RangeInclusive<u64>>,
-    repair: RepairWait,
+    /// Whether a read fails at corruption that another node may repair, so that the caller retries it.
+    awaits_repairs: bool,
     /// Segments and blocks that lack these fields are skipped.
     needs: Contents,
 }
@@ -91,8 +91,6 @@ struct OpenSegment {
     position: u64,
     /// Offset of the record or block at `position`. It is below the reader's offset while scanning forward from an index entry.
     offset: u64,
-    /// In the replicated stream, the byte position of the end of the current raft entry.
-    entry_end: u64,
     /// If the file is compressed, `position` is 0, or `u64::MAX` at the end.
     form: Form,
     /// The table of a compressed file, once it has been read.
@@ -167,7 +165,7 @@ impl View {
 
 impl Reader {
     pub(crate) fn at(view: Arc<View>, offset: u64) -> Self {
-        let (window, repair, needs) = (Window::default(), RepairWait::None, Contents::default());
+        let (window, needs) = (Window::default(), Contents::default());
         let (block, is_in_block, returns_blocks) = (None, false, false);
         Self {
             view,
@@ -180,14 +178,19 @@ impl Reader {
             may_read_ahead: true,
             offset,
             begins_in: None,
-            repair,
+            awaits_repairs: true,
             needs,
         }
     }
 
-    /// Creates a reader that reports corruption without waiting for a repair, and leaves blocks to its caller.
+    /// Creates a reader that reports corruption without waiting for a repair.
+    pub(super) fn without_repairs(view: Arc<View>, offset: u64) -> Self {
+        Self { awaits_repairs: false, may_read_ahead: false, ..Self::at(view, offset) }
+    }
+
+    /// Like [`without_repairs`](Self::without_repairs), and leaves blocks to its caller.
     pub(super) fn for_search(view: Arc<View>) -> Self {
-        Self { repair: RepairWait::Never, returns_blocks: true, ..Self::at(view, 0) }
+        Self { awaits_repairs: false, returns_blocks: true, ..Self::at(view, 0) }
     }
 
     pub(super) fn seek(&mut self, offset: u64) {
@@ -297,6 +300,7 @@ impl Reader {
                 (Some(_), _) => self.step(end)?,
             };
             match found {
+                ReadStep::Item(Located::Gap(gap)) => return self.pass_gap(gap).map(Some),
                 ReadStep::Item(located) => return Ok(Some(located)),
                 ReadStep::Nothing => {}
                 ReadStep::EndOfSegment if !self.leave_segment() => return Ok(None),
@@ -304,6 +308,17 @@ impl Reader {
             }
         }
         Ok(None)
+    }
+
+    /// Returns the gap, or goes back to its start and fails if another node may have its events.
+    #[cold]
+    fn pass_gap(&mut self, gap: Gap) -> Result<Located, StorageError> {
+        if !self.awaits_repairs || !self.view.awaits_repair(gap.from) {
+            return Ok(Located::Gap(gap));
+        }
+        (self.offset, self.open, self.block) = (gap.from, None, None);
+        let why = format!("the event at offset {} is corrupt and is being repaired from another node", gap.from);
+        Err(StorageError::invalid(&self.view.directory, "read", why))
     }
 
     /// Opens the segment that contains the next offset. Returns a gap if the segment starts after that offset, or
@@ -334,9 +349,7 @@ impl Reader {
             Err(error) if error.kind() == io::ErrorKind::NotFound && !self.view.has(segment) => {
                 return self.open_segment();
             }
-            Err(error)
-                if error.kind() == io::ErrorKind::NotFound && (self.view.is_detached || segment.entries.is_none()) =>
-            {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let until = segment.next_offset();
                 return Ok(if self.offset < until { gap(&mut self.offset, until) } else { ReadStep::EndOfSegment });
             }
@@ -353,10 +366,8 @@ impl Reader {
         self.window.clear();
         self.block = None;
         self.offset = self.offset.max(offset);
-
-        let (entry_end, table) = (position, None);
         self.open =
-            Some(OpenSegment { segment, file, _registration, position, offset, entry_end, form, table, ahead: None });
+            Some(OpenSegment { segment, file, _registration, position, offset, form, table: None, ahead: None });
         Ok(ReadStep::Nothing)
     }
 
@@ -399,27 +410,12 @@ impl Reader {
             }
         }
         let path = || self.view.directory.join(open.segment.file());
-        if let Some(entries) = &open.segment.entries
-            && open.position >= open.entry_end
-        {
-            let entered = entries.enter(&*open.file, &mut self.window, open.position, end);
-            (open.position, open.entry_end) = entered.map_err(|error| StorageError::new(&path(), "read", error))?;
-        }
         let epoch = Some(open.segment.header.epoch);
         let has_blocks = open.form == Form::Mixed;
         let mut scan = Scan { file: &*open.file, salt: name.salt, epoch, end, limit_offset: u64::MAX, has_blocks };
         let stepped = scan.step(&mut self.window, open.position, open.offset);
         match stepped.map_err(|error| StorageError::new(&path(), "read", error))? {
             Step::End => Ok(ReadStep::EndOfSegment),
-            step @ (Step::Corruption { .. } | Step::Tail { .. })
-                if self.repair.waits(&open.segment, step, self.offset) =>
-            {
-                let why =
-                    format!("the event at offset {} is corrupt and is being repaired from another node", self.offset);
-                let error = StorageError::invalid(&path(), "read", why);
-                self.open = None;
-                Err(error)
-            }
             Step::Corruption { bytes, next_offset } => {
                 open.position += bytes;
                 open.offset = next_offset;

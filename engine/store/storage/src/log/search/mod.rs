@@ -163,8 +163,7 @@ impl View {
             if base < next_offset && has_topic && query.overlaps(earliest_ns.min(from_ns), latest_ns.max(until_ns)) {
                 total_records += next_offset - base;
                 tasks.push(Pending::Segment(segment.clone(), next_offset));
-                // The bounds of a replicated segment include a margin for the leaders' clocks.
-                if segment.entries.is_none() && (segment.index().is_none() || earliest_ns > 0 && latest_ns < u64::MAX) {
+                if segment.index().is_none() || earliest_ns > 0 && latest_ns < u64::MAX {
                     let (first_ns, earliest_ns) = segment.first_and_earliest_ns();
                     let before_ns = first_ns.max(newest_ns).min(query.times.end);
                     step_back_ns = before_ns.saturating_sub(earliest_ns.max(query.times.start)).max(step_back_ns);

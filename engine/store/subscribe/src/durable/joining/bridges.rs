@@ -140,7 +140,11 @@ impl Admission<'_> {
         let overlap = match self.names.edits.periods(&options.name) {
             [earlier @ .., last] if !earlier.is_empty() && last.selection == selection => {
                 // An edit at startup has no offset in a replicated stream, so both selections apply since then.
-                let from = last.from.get(stream).copied().unwrap_or_else(|| cluster.leader.end_at_startup().min(end));
+                let from = last
+                    .from
+                    .get(stream)
+                    .copied()
+                    .unwrap_or_else(|| cluster.leader.end_at_startup(streams.key_in_cluster(stream)).min(end));
                 let until = earlier.iter().filter_map(|period| period.until.as_ref()?.get(stream)).max();
                 // The same holds if another leader has made a later edit.
                 let is_exact =

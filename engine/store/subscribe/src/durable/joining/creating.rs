@@ -45,9 +45,16 @@ impl<'a> Admission<'a> {
         let has_local_cursors = plan.cursors.iter().any(|(stream, ..)| !joining.streams.is_replicated(stream));
         let registered = self.check_registered(&plan, is_stored)?;
         if !is_stored && !has_local_cursors && self.names.registry().is_none() {
-            return Err(not_leader(joining.streams.replicated_names().next().unwrap_or_default()));
+            return Err(not_leader(joining.streams.main_replicated()));
         }
         if known.is_none() && registered.is_none() {
+            // The name would start in streams that do not get its events yet.
+            if self.names.cluster.as_ref().is_some_and(|cluster| cluster.leader.is_moving_topics())
+                && joining.wanted_streams().iter().any(|stream| joining.streams.is_replicated(stream))
+            {
+                let why = "a new subscription can be created once all cluster nodes have the same storage.streams";
+                return Err(Refusal::new(super::NOT_LEADER, why));
+            }
             let checked = self.names.check_capacity(joining.user);
             checked.inspect_err(|_| self.counters.add(Counter::SUBSCRIPTION_NAMES_REFUSED, 1))?;
         }
@@ -178,14 +185,15 @@ impl<'a> Admission<'a> {
             let is_unregistered =
                 name.replicated_cursors().filter_map(Cursor::lease).any(|lease| lease.stamp.is_none());
             let is_following = is_unregistered && !name.record.is_per_log;
-            return if is_following {
-                Ok(())
-            } else {
-                Err(not_leader(streams.replicated_names().next().unwrap_or_default()))
-            };
+            return if is_following { Ok(()) } else { Err(not_leader(streams.main_replicated())) };
         };
         let current = joining.wanted_streams();
         let mut starts = Vec::new();
+        // A name from before a move has missed nothing in a stream that its topics have entered.
+        let has_record =
+            streams.replicated_names().any(|stream| joining.reads(stream) && self.registered(stream).is_some());
+        let first_offset =
+            |view: &Arc<View>| if has_record { Ok(view.earliest().offset) } else { self.first_offset(view) };
         for view in streams.replicated_names().filter(|stream| joining.reads(stream)).filter_map(|it| streams.named(it))
         {
             let record = self.registered(&view.stream);
@@ -204,7 +212,7 @@ impl<'a> Admission<'a> {
             };
             let is_wanted =
                 record.is_some() || asked.stream.is_some() || current.contains(&&*view.stream) || had_topics();
-            if cursor.is_none() && record.is_none() && options.bridge.is_none() && name.is_stored() {
+            if is_wanted && cursor.is_none() && record.is_none() && options.bridge.is_none() && name.is_stored() {
                 return joining.check_definition(
                     &name.record.definition,
                     name.first().map_or("", |it| &it.stream),
@@ -215,7 +223,7 @@ impl<'a> Admission<'a> {
             let created_ns =
                 record.map_or_else(|| if has_journal { unix_now() } else { 0 }, |record| record.created_ns);
             let next = (is_wanted && (cursor.is_none() || is_deleted))
-                .then(|| record.map_or_else(|| self.first_offset(view), |it| Ok(it.position.next)));
+                .then(|| record.map_or_else(|| first_offset(view), |it| Ok(it.position.next)));
             starts.push((view, next.transpose()?, record.map(|record| registry.stamp(record)), created_ns));
         }
         let name = self.names.table.change(id).ok_or_else(no_topics)?;
@@ -229,6 +237,9 @@ impl<'a> Admission<'a> {
                 cursor.restart(&SavedPosition::at(view.last_epoch(), next));
                 cursor.home = Home::Leased(Box::new(Lease::new(stamp)));
             }
+        }
+        if name.spans_replicated_streams() && name.members.is_empty() {
+            name.record.periods = self.names.layouts.periods(&asked.filter, streams);
         }
         name.replicated_cursors().next().map(drop).ok_or_else(no_topics)
     }

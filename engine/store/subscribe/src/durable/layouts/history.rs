@@ -12,6 +12,7 @@ use super::super::cursor::{Cursor, start};
 use super::super::name::Name;
 use super::super::{Names, Offsets};
 use super::{LOG_TARGET, Layout, Layouts};
+use crate::durable::member::Scope;
 use crate::frames::Acceptance;
 use crate::reading::Streams;
 use crate::request::{StartFrom, Subscribe};
@@ -142,6 +143,12 @@ impl Names {
         let StartFrom::At { stream, position } = &asked.from else { return None };
         let tag = Some(StreamTag::split_offset(position.offset).0).filter(|tag| *tag != StreamTag(0))?;
         self.table.names.values().find_map(|name| {
+            let has_tag = |cursor: &&Cursor| Scope::Replicated.tag(cursor) == tag && is_scan_of(name, cursor, asked);
+            if name.first_replicated().is_some_and(|first| first.stream == *stream)
+                && let Some(cursor) = name.replicated_cursors().find(has_tag)
+            {
+                return Some((&*cursor.stream, MovedTopics { tag, selection: Selection::default(), selects_from: 0 }));
+            }
             let cursor = name.cursors.iter().find(|cursor| cursor.tag == tag && is_scan_of(name, cursor, asked))?;
             let moved = MovedTopics { tag, selection: name.record.topics.clone()?, selects_from: cursor.selects_from };
             (name.first()?.stream == *stream).then_some((&*cursor.stream, moved))

@@ -121,8 +121,14 @@ impl Control {
         // A node without a leader may be cut off by its settings, which the successor must be able to correct.
         let cluster = self.0.services.cluster.as_ref().map(|node| node.report());
         let has_peers = cluster.is_some_and(|cluster| cluster.leader.is_some() && cluster.members.len() > 1);
+        let node = self.0.services.cluster.as_ref().and_then(|link| link.get());
+        let is_upgraded = node.is_some_and(|node| node.status().is_upgraded);
         Offer {
-            cluster_settings: if has_peers { shared_settings(&self.0.lock().config) } else { BTreeMap::new() },
+            cluster_settings: if has_peers {
+                shared_settings(&self.0.lock().config, is_upgraded)
+            } else {
+                BTreeMap::new()
+            },
             run_id: self.0.run.id.clone(),
             connections_version: eventstream_handover::connections::VERSION,
             state_version: eventstream_handover::state::VERSION,
