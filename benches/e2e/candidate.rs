@@ -36,7 +36,7 @@ impl Server {
 pub enum Receiver {
     Engine(Backend),
     /// Three engines on this machine that replicate every event.
-    Cluster,
+    Cluster(Backend),
     /// A minimal receiver with no pipeline, identified by its mode name in the `walk` binary.
     Walk(&'static str),
     /// A minimal receiver that pipes the datagrams into zstd.
@@ -141,7 +141,7 @@ impl Candidate {
             Receiver::Engine(Backend::Xdp) => "AF_XDP".to_owned(),
             Receiver::Engine(Backend::Socket) => "UDP socket".to_owned(),
             Receiver::Engine(Backend::Tcp) => "TCP".to_owned(),
-            Receiver::Cluster => "three engines that share this machine's CPUs and disk".to_owned(),
+            Receiver::Cluster(_) => "three engines that share this machine's CPUs and disk".to_owned(),
             Receiver::Walk(mode) => format!("`walk {mode}`"),
             Receiver::ZstdLoop => "`walk store`, which pipes the datagrams into `zstd -1`, and never syncs".to_owned(),
             Receiver::Server(Server::RedisStream) => "`XADD`, with `appendfsync always` and no rewrites".to_owned(),

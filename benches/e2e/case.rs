@@ -119,7 +119,8 @@ const LOGGING: Candidate = Candidate { persistence: Persistence::Log, ..TCP };
 /// Writes as many bytes as the disk loop. Compression would hide the speed of the disk.
 const UNCOMPRESSED: Candidate = Candidate { name: "uncompressed", persistence: Persistence::Uncompressed, ..TCP };
 const SYNCING: Candidate = Candidate { persistence: Persistence::Synced, outstanding: 1_024, ..TCP };
-const CLUSTER: Candidate = Candidate { outstanding: 1_024, ..Candidate::new("three nodes", Receiver::Cluster) };
+const CLUSTER: Candidate =
+    Candidate { outstanding: 1_024, ..Candidate::new("three nodes", Receiver::Cluster(Backend::Tcp)) };
 const DISK: Candidate = Candidate::new("disk loop", Receiver::Disk(Writes::Overlapped));
 const WAITING: Candidate = Candidate { outstanding: 1, ..LOGGING };
 /// The engine's log thread may use the sender's CPU, so Redis may too.
@@ -272,6 +273,18 @@ pub const CASES: &[Case] = &[
         21_740,
     ),
     stored_frames("stored_1ev", "30,000 events/s of 64 bytes, one per datagram, with ids, on 1,000 topics.", 1, 30_000),
+    Case {
+        candidates: &[
+            Candidate::new("three nodes", Receiver::Cluster(Backend::Socket)),
+            Candidate { name: "one engine", ..FRAMES_TO_DISK[0] },
+        ],
+        ..stored_frames(
+            "stored_cluster",
+            "100,000 events/s of 64 bytes, 23 per datagram, with ids, to one node.",
+            23,
+            4_348,
+        )
+    },
     waiting(
         "waiting_1conn",
         "One client that waits for a durable ack after each 100-byte payload.",

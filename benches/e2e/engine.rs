@@ -84,12 +84,17 @@ impl Engine<'_> {
         }
         process.shut_down()?;
         if status["storage"]["log_bytes"].as_u64().is_some_and(|bytes| bytes >= COMPRESSED_BYTES_MIN) {
-            let process = child::start(self.run_command()?, stop)?;
-            self.wait_until("compression of the last segment", is_settled, stop)?;
-            usage.process_seconds += eventstream_harness::compression_time(process.pid().as_raw_pid())?.as_secs_f64();
-            process.shut_down()?;
+            usage.process_seconds += self.compress_last_segment(stop)?;
         }
         Ok(usage)
+    }
+
+    /// Runs the stopped engine until it has compressed its log, and returns the seconds that this has cost.
+    pub fn compress_last_segment(&self, stop: &Stop) -> Result<f64> {
+        let process = child::start(self.run_command()?, stop)?;
+        self.wait_until("compression of the last segment", is_settled, stop)?;
+        let seconds = eventstream_harness::compression_time(process.pid().as_raw_pid())?.as_secs_f64();
+        process.shut_down().map(|_| seconds)
     }
 
     /// Waits until the engine has completed every event, and has no more datagrams to read.
@@ -149,7 +154,10 @@ impl Engine<'_> {
     }
 
     fn backend(&self) -> Backend {
-        if let Receiver::Engine(backend) = self.candidate.receiver { backend } else { Backend::Tcp }
+        match self.candidate.receiver {
+            Receiver::Engine(backend) | Receiver::Cluster(backend) => backend,
+            _ => Backend::Tcp,
+        }
     }
 
     fn config_file(&self) -> PathBuf {

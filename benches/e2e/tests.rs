@@ -115,7 +115,9 @@ fn waiting_clients_get_durable_acks() {
 fn a_fleets_frames_are_stored() {
     let _turn = veth::turn();
     let load = Load::Datagrams { payload: Payload::Fleet(23), per_s: Some(1_000) };
-    check(&Case { load, ..*by_name("stored_23ev") }, &["process time", "CPU"]);
+    for name in ["stored_23ev", "stored_cluster"] {
+        check(&Case { load, ..*by_name(name) }, &["process time", "CPU"]);
+    }
 }
 
 #[test]

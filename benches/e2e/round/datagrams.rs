@@ -52,6 +52,7 @@ impl Environment<'_> {
                 }
                 (sent, usage, received)
             }
+            Receiver::Cluster(_) => self.metered_cluster(candidate, port, send)?,
             Receiver::Walk(mode) if is_timed => {
                 let receiver = self.walk(mode, &self.link.iface, port)?;
                 let (sent, usage) = timed()?;

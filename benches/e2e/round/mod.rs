@@ -1,5 +1,6 @@
 //! A single measurement: starts a receiver, sends load to it, and collects its counts and resource usage.
 
+mod cluster;
 mod datagrams;
 mod overload;
 mod records;
@@ -50,7 +51,7 @@ impl Environment<'_> {
         let round = round.and_then(Round::checked).map_err(|error| with_log(&self.directory, error));
         fs::remove_dir_all(&self.directory).map_err(failed)?;
         if candidate.persistence != Persistence::Nothing
-            || matches!(candidate.receiver, Receiver::Disk(_) | Receiver::Cluster)
+            || matches!(candidate.receiver, Receiver::Disk(_) | Receiver::Cluster(_))
         {
             // Flush the deletion now, so that it does not affect the next measurement.
             let _ =

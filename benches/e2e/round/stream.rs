@@ -4,7 +4,7 @@
 //! load, so that connection setup and teardown are not measured.
 
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use eventstream_support::process::{self, Process, child_command};
 use eventstream_support::{Error, Result};
@@ -13,14 +13,12 @@ use super::{Environment, Report, same_count};
 use crate::candidate::{Candidate, Persistence, Receiver, Writes};
 use crate::case::Stream;
 use crate::child;
-use crate::engine::{Engine, free_tcp_port};
+use crate::engine::free_tcp_port;
 use crate::meter::Meter;
 use crate::metric::{Latency, Received, Round};
 
 /// Extra time allowed after the load's duration, for a slow server to read its backlog.
 const OVERTIME: Duration = Duration::from_secs(30);
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Size of a log record without its payload: the record header, the frame header and the topic `load/000000`.
 const RECORD_OVERHEAD_BYTES: u32 = 32 + 7 + 11;
 
@@ -44,7 +42,7 @@ impl Environment<'_> {
                 terminate(receivers)?;
                 (round, engine.received()?.events)
             }
-            Receiver::Cluster => {
+            Receiver::Cluster(_) => {
                 let nodes = self.nodes(candidate)?;
                 let receivers = nodes.iter().map(|node| node.start(self.stop)).collect::<Result<Vec<_>>>()?;
                 let leader = self.leader(&nodes)?;
@@ -70,37 +68,6 @@ impl Environment<'_> {
             )));
         }
         Ok(round)
-    }
-
-    /// Returns the parameters of three engines that replicate the load's topic.
-    fn nodes<'a>(&'a self, candidate: &'a Candidate) -> Result<Vec<Engine<'a>>> {
-        let member = |id| Ok(format!("{{id: {id}, address: '127.0.0.1:{}'}}", free_tcp_port()?));
-        let members = (1..=3).map(member).collect::<Result<Vec<_>>>()?.join(", ");
-        let node = |id| {
-            Ok(Engine {
-                directory: self.directory.join(format!("node-{id}")),
-                cluster: format!("cluster: {{topics: ['load/#'], node: {id}, nodes: [{members}]}}"),
-                ..self.engine(candidate, free_tcp_port()?)
-            })
-        };
-        (1..=3).map(node).collect()
-    }
-
-    /// Waits until all nodes report the same leader, and returns it.
-    fn leader<'a>(&self, nodes: &'a [Engine<'a>]) -> Result<&'a Engine<'a>> {
-        let deadline = Instant::now() + ELECTION_TIMEOUT;
-        while process::sleep(POLL_INTERVAL, self.stop) && Instant::now() < deadline {
-            let leader_of = |node: &Engine<'_>| Ok(node.status()?["cluster"]["leader"].as_u64());
-            if let Some(id) = leader_of(&nodes[0])?
-                && nodes[1..]
-                    .iter()
-                    .map(leader_of)
-                    .all(|leader: Result<_>| leader.is_ok_and(|leader| leader == Some(id)))
-            {
-                return Ok(&nodes[id as usize - 1]);
-            }
-        }
-        Err(Error::failed("timed out waiting for the cluster to elect a leader"))
     }
 
     /// Runs the generator and measures the receivers. The result's event count is the number of events sent. The
@@ -145,7 +112,7 @@ impl Environment<'_> {
     }
 }
 
-fn terminate(processes: impl IntoIterator<Item = Process>) -> Result<()> {
+pub(super) fn terminate(processes: impl IntoIterator<Item = Process>) -> Result<()> {
     processes.into_iter().try_for_each(|process| process.shut_down().map(drop))
 }
 

@@ -51,6 +51,11 @@ pub const TARGETS: &[Target] = &[
         "e2e/stored_1ev",
         &[("process time", AtMost(2.2, "zstd loop")), NO_EVENT_LOST],
     ),
+    (
+        "Replicate 100,000 frames/s to three nodes",
+        "e2e/stored_cluster",
+        &[("process time", AtMost(2.0, "one engine")), NO_EVENT_LOST],
+    ),
     ("Store 10,000 flows/s", "jobs/store_light", &[cpu(2.0, "nfcapd"), NO_LOSS]),
     ("Store 200,000 flows/s", "jobs/store_heavy", &[cpu(1.0, "nfcapd"), NO_LOSS]),
     ("Store and summarize 10,000 flows/s", "jobs/history_light", &[cpu(2.0, "nfcapd"), NO_LOSS]),
