@@ -117,6 +117,7 @@ fn recover_reports_corruption_and_succeeds_only_if_the_node_can_start() {
     assert!(code == Some(0) && text.contains("raft log is corrupt"), "{text}");
     cluster.start(0);
     publish(cluster.engine(0), 1..2);
+    cluster.engine(0).wait_until("the new event", |status| status["cluster"]["next_offset"] == 32);
     assert_eq!(cluster.read_recovered(0, 31).ids.len(), 32, "the stream has the corrupt event");
     cluster.drain_one(0).assert_balanced();
 

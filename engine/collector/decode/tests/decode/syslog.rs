@@ -332,7 +332,9 @@ proptest! {
         let positions: Option<Vec<_>> = words.iter().map(|word| stored.rfind(word)).collect();
         prop_assert!(positions.is_some_and(|positions| positions.is_sorted()), "{text}: {record}");
         for word in ["info", "ERROR", "1w2d", "192.0.2.9", "forwarded", "Feb"] {
-            prop_assert!(stored.matches(word).count() >= text.matches(word).count(), "{text}: {record}");
+            // The decoder drops a repeated host name.
+            let repeats = usize::from(fields[0] == word);
+            prop_assert!(stored.matches(word).count() + repeats >= text.matches(word).count(), "{text}: {record}");
         }
     }
 }
