@@ -96,7 +96,7 @@ struct QueueState {
     is_behind: bool,
     /// Whether a stream was reset since the last [`StreamQueue::set_committed`].
     is_refilling: bool,
-    trouble: Option<String>,
+    fault: Option<String>,
 }
 
 impl QueueState {
@@ -230,16 +230,16 @@ impl StreamQueue {
     /// Returns whether readers lack committed events, apart from those that have just been applied.
     pub fn is_behind(&self) -> bool {
         let state = self.lock();
-        state.is_behind || state.trouble.is_some() || state.streams.values().any(|it| it.written < it.awaited)
+        state.is_behind || state.fault.is_some() || state.streams.values().any(|it| it.written < it.awaited)
     }
 
     /// Returns why the node cannot serve its streams.
-    pub fn trouble(&self) -> Option<String> {
-        self.lock().trouble.clone()
+    pub fn fault(&self) -> Option<String> {
+        self.lock().fault.clone()
     }
 
-    pub fn set_trouble(&self, trouble: Option<String>) {
-        self.lock().trouble = trouble;
+    pub fn set_fault(&self, fault: Option<String>) {
+        self.lock().fault = fault;
     }
 
     /// Returns whether a stream has lost queued steps since the last call.

@@ -67,7 +67,7 @@ impl Health {
 impl NodeLink {
     /// Returns whether events can be written and read through this node.
     pub fn is_serving(&self) -> bool {
-        self.has_leader() && !self.health().is_stalled.load(Ordering::Relaxed) && self.stream_trouble().is_none()
+        self.has_leader() && !self.health().is_stalled.load(Ordering::Relaxed) && self.serving_fault().is_none()
     }
 
     /// Returns whether this node's streams have the newest events.

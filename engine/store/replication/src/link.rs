@@ -127,7 +127,7 @@ impl NodeLink {
 
     pub fn report(&self) -> ClusterReport {
         let mut report = self.0.health.complete(self.raft_report());
-        let of_streams = || Some(ClusterTrouble { reason: "failed".to_owned(), message: self.stream_trouble()? });
+        let of_streams = || Some(ClusterTrouble { reason: "failed".to_owned(), message: self.serving_fault()? });
         report.trouble = report.trouble.or_else(of_streams);
         report
     }
@@ -197,7 +197,7 @@ fn log_limits(config: &Config) -> LogLimits {
     }
 }
 
-/// What the proposer must know about an event that the worker has.
+/// The facts that the proposer needs about an event at the worker.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AdmittedEvent {
     /// The number of an event without an id.

@@ -32,8 +32,8 @@ impl NodeLink {
     }
 
     /// Returns why this node cannot serve its streams.
-    pub(super) fn stream_trouble(&self) -> Option<String> {
-        self.0.streams.get()?.1.trouble()
+    pub(super) fn serving_fault(&self) -> Option<String> {
+        self.0.streams.get()?.1.fault()
     }
 
     pub(super) fn repair_streams_from(&self, handle: &Handle) {

@@ -359,9 +359,9 @@ impl Agent for LogWriter {
     }
 
     fn housekeeping(&mut self, now: Nanos) {
-        // The raft log gives back the space that its events take in the streams, which must not cost other events.
+        // The raft log gives back the space that its events use in the streams, which must not cost other events.
         self.retainer.awaits_space =
-            self.streams.queue().is_some_and(|queue| queue.is_behind() && queue.trouble().is_none());
+            self.streams.queue().is_some_and(|queue| queue.is_behind() && queue.fault().is_none());
         if self.retainer.tick(self.streams.retained_logs(), &self.directory, &self.disk_errors, now)
             && let Some(maintenance) = &self.maintenance
         {

@@ -87,7 +87,7 @@ impl Repairer {
         let (mut pause, mut logged) = (Duration::ZERO, None);
         let mut hands_over_at = Instant::now();
         while self.stop.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-            if queue.trouble().is_some() && handle.status().role == Role::Leader && Instant::now() >= hands_over_at {
+            if queue.fault().is_some() && handle.status().role == Role::Leader && Instant::now() >= hands_over_at {
                 hands_over_at = Instant::now() + HAND_OVER_INTERVAL;
                 let _ = handle.ask(Request::HandOver);
             }

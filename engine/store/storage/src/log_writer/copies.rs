@@ -58,7 +58,7 @@ impl LogWriter {
         }
         let restart = |key| format!("this node has received the former stream {key}; restart it to serve that");
         let failure = (!self.failing_copies.is_empty()).then(|| "a replicated stream cannot be written".to_owned());
-        queue.set_trouble(failure.or_else(|| self.hidden_copy.as_ref().map(restart)));
+        queue.set_fault(failure.or_else(|| self.hidden_copy.as_ref().map(restart)));
         self.readers.iter().filter(|_| !steps.is_empty()).for_each(|readers| readers.wake());
         steps.len()
     }
